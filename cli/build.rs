@@ -35,6 +35,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             pages.insert(format!("{chapter}/{name}"), fs::read_to_string(&path)?);
         }
     }
+
     let archive_path = PathBuf::from(std::env::var("OUT_DIR")?).join("docs");
     let mut packed = ZlibEncoder::new(File::create(archive_path)?, Compression::best());
     serde_json::to_writer(&mut packed, &pages)?;
@@ -53,6 +54,7 @@ fn linker_supports(option: &str) -> Result<bool, Box<dyn Error>> {
     if let Ok(linker) = std::env::var("RUSTC_LINKER") {
         rustc.arg(format!("-Clinker={linker}"));
     }
+
     let status = rustc
         .arg(format!("-Clink-arg={option}"))
         .stdout(Stdio::null())

@@ -42,6 +42,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .include_imports(true)
         .include_source_info(true)
         .open_files(FILES)?;
+
     // Clients without these files ask the server for them, with their comments.
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(
@@ -53,6 +54,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         rule_table(&compiler.descriptor_pool())?,
     )?;
     let mut descriptors = compiler.file_descriptor_set();
+
     // prost drops unknown fields, which a submitted context must not have. So the generated request
     // keeps it as bytes, which is the same on the wire, for `convert::submitted_context`.
     let messages = descriptors
@@ -69,10 +71,12 @@ fn main() -> Result<(), Box<dyn Error>> {
             field.type_name = None;
         }
     }
+
     let mut builder = tonic_prost_build::configure()
         .bytes(".dagmar.v1.SubmitRunRequest.graph")
         .bytes(".dagmar.v1.SubmitRunRequest.context")
         .bytes(".dagmar.v1.SendRaftMessagesRequest.data");
+
     // `dagmar-common` has the types of `context.proto`.
     let shared = descriptors
         .file
@@ -92,6 +96,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             format!("::dagmar_common::{module}::{name}"),
         );
     }
+
     builder = builder.extern_path(
         ".dagmar.v1.TriggerKind",
         "::dagmar_common::context::TriggerKind",

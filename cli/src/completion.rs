@@ -56,6 +56,7 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
             .into_iter()
             .chain([character])
     };
+
     // A shell shows only candidates, so errors are dropped.
     let names = names(&text).unwrap_or_default();
     let names = names
@@ -95,6 +96,7 @@ fn names(text: &str) -> Result<Vec<String>, Error> {
             .map(str::to_owned)
             .collect());
     };
+
     let (part, _) = path.rsplit_once(['.', '[']).unwrap_or_default();
     let target = session.resolve(&format!("{run}/{part}"))?;
     let path = target.path.unwrap_or_default();

@@ -48,6 +48,7 @@ pub fn export(
             ))
             .into());
     };
+
     let Some(store) = compiled.configuration.shared_store() else {
         return Err(
             Error::new(Code::Usage, "the configuration has no shared store")
@@ -58,9 +59,11 @@ pub fn export(
                 .into(),
         );
     };
+
     let decoded = graph::decode(&compiled.graph);
     let mut decoded = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let is_scheduled = decoded.settings.triggers.schedule.is_some();
+
     // Each run of the workflow has its own logical time, unless the user has chosen a partition.
     let is_chosen = compiled.context.partition.is_some() && compiled.partition_notice.is_none();
     let chosen = decoded
@@ -73,11 +76,13 @@ pub fn export(
         let message = format!("{name} cannot be set: each scheduled run has its own partition");
         return Err(Error::new(Code::Usage, message).into());
     }
+
     for (name, value) in &compiled.parameters {
         if !decoded.settings.binds(name) || chosen.as_deref() == Some(&**name) {
             set_default(&mut decoded, name, value);
         }
     }
+
     let missing = decoded
         .parameters
         .iter()
@@ -91,6 +96,7 @@ pub fn export(
             .with_help("parameters: {NAME: {default: VALUE}}    in the pipeline")
             .into());
     }
+
     let export_store = ExportStore::open(store, &session.state()?.catalog())?;
     let plan = upload_plan(session, &export_store, compiled, &decoded)?.upload(&export_store)?;
     let name = if decoded.name.is_empty() {
@@ -98,6 +104,7 @@ pub fn export(
     } else {
         decoded.name.clone()
     };
+
     let request = ExportRequest {
         graph: &decoded,
         name: &name,
@@ -113,6 +120,7 @@ pub fn export(
             "`cache` has no effect on {engine}: its steps are traced, and always run"
         ));
     }
+
     if decoded
         .tasks
         .iter()
@@ -123,6 +131,7 @@ pub fn export(
             "`reuse` has no effect on {engine}: each item runs in a container of its own"
         ));
     }
+
     let output = output.unwrap_or(Path::new(engine.output_file()));
     files::replace(&session.project.root().join(output), workflow.as_bytes())?;
     let name = output.display().to_string();
@@ -237,6 +246,7 @@ fn upload_plan(
         started_at,
     );
     context.export_time = Some(dagmar_daemon::clock::wall());
+
     // Uses the given values as defaults, since not every parameter is an input of the other engine.
     let graph = export_store.put(&graph_file::seal(&graph::encode(decoded)))?;
     Ok(ExportPlan { graph, context })

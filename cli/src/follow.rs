@@ -136,6 +136,7 @@ pub fn to_end(session: &Session, started: StartedRun, options: FollowOptions<'_>
     let Some(foreground) = foreground else {
         return wait(session, &run, options, None);
     };
+
     session.set_quiet(options.verbosity == Verbosity::Quiet);
     let mut display = ProgressDisplay::new(session, &run);
     show(&mut display, options, Some(&*foreground), None)?;
@@ -164,6 +165,7 @@ pub fn on_stderr(session: &Session, started: StartedRun) -> Result<RunStatus, Fa
             session.notices().warn(warning);
         }
     }
+
     let summary = session.service.summary(&run)?;
     let mut failures = Failures::default();
     session.hint(&progress::end_line(&summary, &session.err));
@@ -172,6 +174,7 @@ pub fn on_stderr(session: &Session, started: StartedRun) -> Result<RunStatus, Fa
             failures.push(&entry?);
         }
     }
+
     for line in failures.lines(run.as_str(), &session.err).iter() {
         session.hint(line);
     }
@@ -255,6 +258,7 @@ fn show(
             never(),
         ),
     };
+
     let is_drawn = verbosity == Verbosity::Normal && session.err.is_live;
     let has_lines = verbosity != Verbosity::Quiet && !is_drawn;
     let is_queued = || {
@@ -262,17 +266,20 @@ fn show(
             .summary(run)
             .is_ok_and(|it| it.state() == RunState::Queued)
     };
+
     if has_lines && foreground.is_none() && is_queued() {
         session.hint(&format!(
             "{run} is queued behind other runs: dagmar why {run}"
         ));
     }
+
     // The display shows the progress bars of steps above its own lines.
     let mode = if is_drawn {
         RedrawMode::Never
     } else {
         RedrawMode::of(session.out)
     };
+
     let mut output = StepOutput::open(service, run, has_output, earlier, mode)?;
     let timeout = deadline.map_or_else(never, at);
     let mut interrupt_count = 0;
@@ -282,6 +289,7 @@ fn show(
         } else {
             never()
         };
+
         select! {
             recv(changes) -> change => {
                 let Ok(change) = change else {
@@ -360,12 +368,14 @@ fn stop(
             "cancelling {run}; press Ctrl-C again to kill its steps"
         ));
     }
+
     // Recorded before the kill, so that `resume` does not start the cleanup steps again.
     let reason = Cancellation::by(dagmar_daemon::user::name(), "");
     let cancelled = session.service.cancel(run, new_request_id()?, &reason);
     if kills {
         foreground.kill();
     }
+
     match cancelled {
         Err(error) if error.code == Code::RunEnded => Ok(()),
         other => other,
@@ -398,6 +408,7 @@ fn report_end(
     } = completion;
     let run = &summary.run_id;
     let is_quiet = options.verbosity == Verbosity::Quiet;
+
     // The run has ended whether or not anyone reads stdout.
     let printed = match options.format {
         _ if !options.has_result => Ok(()),
@@ -412,6 +423,7 @@ fn report_end(
             Ok(())
         }
     };
+
     if !is_quiet {
         let mut failures = Failures::default();
         let mut unstored = UnstoredFiles::default();
@@ -424,12 +436,14 @@ fn report_end(
                 cache.push(&entry);
             }
         }
+
         let retry = retry_hint(run, summary.status, failures.first_unknown_step());
         if has_listed_failures {
             failures.keep_first_items();
         }
         let failures = failures.lines(run.as_str(), &session.err);
         let show = (!failures.is_empty()).then(|| format!("  show   dagmar show {run}"));
+
         // Without a trace, the advice is only less specific.
         let cache = cache.lines(run, |blob| {
             step_trace::download(&*session.service, blob).ok()
@@ -444,6 +458,7 @@ fn report_end(
             session.hint(&line);
         }
     }
+
     let exit = Exit::from_run_status(summary.status);
     if exit == Exit::Success && has_output && options == FollowOptions::new(options.verbosity) {
         session.hint(&format!("  logs   dagmar logs {run}"));
@@ -451,6 +466,7 @@ fn report_end(
     for warning in warnings.iter() {
         session.notices().warn(warning);
     }
+
     if options.format == OutputFormat::Json {
         session.print_run_log(&RunTarget::run(run.clone()))?;
     }
@@ -536,6 +552,7 @@ impl StepOutput {
         } else {
             never()
         };
+
         let is_terminal = terminal::is_stdout_terminal();
         let style = OutputStyle {
             is_terminal,
@@ -585,6 +602,7 @@ impl StepOutput {
             Some(Err(_)) => {}
             None => self.printer.finish()?,
         }
+
         let text = std::mem::take(self.printer.writer());
         if !text.is_empty() {
             display.clear();
@@ -683,11 +701,13 @@ impl<'a> ProgressDisplay<'a> {
             Err(error) if error.code == Code::Unreachable => return Ok(()),
             progress => progress?,
         };
+
         if self.eta_due <= Instant::now() {
             // The display is useful without an estimate.
             self.eta = service.eta(self.run).unwrap_or_default();
             self.eta_due = Instant::now() + ETA_INTERVAL;
         }
+
         let failures = self.failed_items.take_lines(&screen);
         self.has_listed_failures |= !failures.is_empty();
         lines.extend(self.view.lines(progress, self.eta, clock::wall(), &below));

@@ -32,6 +32,7 @@ pub fn main() -> ExitCode {
     if let Some(exit) = dagmar_worker::reexec::dispatch().or_else(dagmar_evaluator::dispatch) {
         return exit;
     }
+
     commands::complete_if_requested();
     let arguments = match dagmar_daemon::config::parse::<Arguments>(std::env::args_os()) {
         Ok(arguments) => arguments,
@@ -40,6 +41,7 @@ pub fn main() -> ExitCode {
             return help.map_or_else(|| usage::report(error), ExitCode::from);
         }
     };
+
     // Daemons set up their own logging, even without DAGMAR_LOG.
     if !matches!(
         arguments.command,
@@ -47,6 +49,7 @@ pub fn main() -> ExitCode {
     ) {
         log_to_stderr();
     }
+
     dagmar_client::connection::install_crypto_provider();
     let as_json = arguments
         .command

@@ -117,6 +117,7 @@ pub fn parse_since(text: &str) -> Result<WallTime, String> {
             .to_zoned(now.time_zone().clone())
             .ok()
     };
+
     let since = duration.or_else(day).map(|since| since.timestamp());
     let since = since.or_else(|| text.parse().ok());
     let since = since

@@ -26,6 +26,7 @@ impl Reference {
             )
             .with_help("RUN, RUN/STEP, RUN/MAP[INDEX], RUN/STEP:ATTEMPT, @latest or @failed")
         };
+
         if run.is_empty() {
             return Err(invalid("the run ID is missing"));
         }
@@ -36,6 +37,7 @@ impl Reference {
                 attempt: None,
             });
         };
+
         // Step names contain no colon, so a non-numeric suffix is part of an unknown name.
         let (path, attempt) = match rest.rsplit_once(':') {
             Some((path, number)) => match number.parse::<u32>() {
@@ -44,6 +46,7 @@ impl Reference {
             },
             None => (rest, None),
         };
+
         let path = parse_step_path(path)?;
         Ok(Reference {
             run: run.to_owned(),
@@ -86,6 +89,7 @@ pub fn find_by_name_or_id<'a, T>(
             .filter(|member| id_text(member).starts_with(query))
             .collect();
     }
+
     if found.len() <= 1 {
         return Ok(found.pop());
     }
@@ -114,6 +118,7 @@ mod tests {
             };
             assert_eq!(Reference::parse(text), Ok(reference));
         };
+
         check("etl-42", "etl-42", None, None);
         check("@latest/", "@latest", None, None);
         check("etl/square", "etl", Some("square"), None);

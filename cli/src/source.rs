@@ -85,6 +85,7 @@ pub fn overrides(arguments: &ParameterArguments) -> Overrides {
         params,
         config,
     } = arguments.clone();
+
     // `-p FILE`, for compatibility with Magnus and runnable.
     let parameters_file = params.or_else(|| {
         let at = parameters.iter().position(|it| is_parameters_file(it))?;

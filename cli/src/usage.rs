@@ -52,6 +52,7 @@ fn text(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> Strin
         }
         None => error.render(),
     };
+
     if requests_json(arguments) {
         return format!("{:#}\n", error_from_clap(&rendered.to_string()).to_json());
     }

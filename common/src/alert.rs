@@ -117,6 +117,7 @@ impl StepFailures {
                 break;
             }
         }
+
         if steps.is_empty() {
             steps.extend(composite);
         }

@@ -167,6 +167,7 @@ impl ArtifactFile {
             text.push(' ');
             text.push_str(flag);
         }
+
         let key = OutputKind::File.key(&self.path);
         OutputValue {
             key,
@@ -231,6 +232,7 @@ impl ArtifactTree {
         if !self.is_stored {
             text.extend([" ", NOT_STORED_FLAG]);
         }
+
         let key = OutputKind::File.key(&format!("{}{TREE_SEPARATOR}{paths:.32}", self.base));
         OutputValue {
             key,
@@ -328,6 +330,7 @@ pub fn nest(name: &str, value: &Value, position: &[u32]) -> Value {
     else {
         return value.clone();
     };
+
     let mut numbers: Vec<String> = position.iter().map(u32::to_string).collect();
     let (artifact, inner) = text.split_once(POSITION_PREFIX).unwrap_or((&text, ""));
     numbers.extend((!inner.is_empty()).then(|| inner.to_owned()));
@@ -394,6 +397,7 @@ impl PathPattern {
                 .map_or("", |(base, _)| base)
                 .to_owned(),
         };
+
         let matcher = match rest {
             "" => Matcher::Literal,
             "**" if literal.is_empty() || literal.ends_with('/') => Matcher::Directory,
@@ -402,6 +406,7 @@ impl PathPattern {
                 Matcher::Glob(built.map_err(|error| error.kind().to_string())?)
             }
         };
+
         Ok(PathPattern {
             text,
             base,
@@ -449,6 +454,7 @@ fn normalize(text: &str) -> Result<String, String> {
             "the path is longer than {PATH_PATTERN_BYTES_MAX} bytes"
         ));
     }
+
     let mut components = Vec::new();
     for component in Path::new(text).components() {
         match component {
@@ -457,6 +463,7 @@ fn normalize(text: &str) -> Result<String, String> {
             _ => return Err("the path is outside the step's working directory".to_owned()),
         }
     }
+
     Ok(if components.is_empty() {
         "**".to_owned()
     } else {
@@ -503,6 +510,7 @@ mod tests {
                 Some(file)
             );
         }
+
         let value = plain.to_output().value;
         assert_eq!(ArtifactFile::from_output("x", &value), None);
         let key = |path| OutputKind::File.key(path);
@@ -513,6 +521,7 @@ mod tests {
                 "{path:?}"
             );
         }
+
         for value in ["", "x 1", "1"] {
             assert_eq!(
                 ArtifactFile::from_output(&key("x"), &Value::text(value)),

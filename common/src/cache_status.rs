@@ -84,12 +84,14 @@ impl CacheStatus {
         else {
             return (None, Vec::new());
         };
+
         let cause = match since {
             Some(since) => Some(format!("cannot reuse the result of {since}")),
             None => reasons
                 .is_empty()
                 .then(|| "no earlier run has a result for this step".to_owned()),
         };
+
         let not_stored = not_stored
             .iter()
             .map(|reason| format!("not stored: {reason}"));

@@ -151,6 +151,7 @@ impl DataRef {
                 if content.is_executable {
                     json["executable"] = json!(true);
                 }
+
                 match &content.location {
                     FileLocation::Blob => {}
                     FileLocation::Packed { pack, offset } => {

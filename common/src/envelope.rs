@@ -143,12 +143,14 @@ pub fn open_first(
     if !MAGIC.starts_with(magic) {
         return Err(EnvelopeError::BadMagic);
     }
+
     if bytes.len() < HEADER_BYTES {
         return Err(EnvelopeError::Torn {
             actual_len: bytes.len(),
             expected_len: HEADER_BYTES,
         });
     }
+
     let read_u32 = |offset: usize| {
         u32::from_le_bytes([
             bytes[offset],
@@ -157,6 +159,7 @@ pub fn open_first(
             bytes[offset + 3],
         ])
     };
+
     let found_kind = read_u32(4) as u16;
     let version = (read_u32(4) >> 16) as u16;
     let expected_len = HEADER_BYTES.saturating_add(read_u32(8) as usize);
@@ -170,6 +173,7 @@ pub fn open_first(
             },
         });
     };
+
     let found = checksum(&bytes[..12], body);
     if expected != found {
         return Err(EnvelopeError::Corrupt { expected, found });
@@ -180,6 +184,7 @@ pub fn open_first(
             found: found_kind,
         });
     }
+
     if version > max_version || version == 0 {
         return Err(EnvelopeError::UnsupportedVersion {
             kind: found_kind,
@@ -229,6 +234,7 @@ mod tests {
             open(EnvelopeKind::Manifest, 1, &sealed),
             Ok((1, &b"what was run"[..]))
         );
+
         for bit in 0..sealed.len() * 8 {
             let mut damaged = sealed.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
@@ -238,6 +244,7 @@ mod tests {
                 "bit {bit}: {error}"
             );
         }
+
         for length in 0..sealed.len() {
             let torn = open(EnvelopeKind::Manifest, 1, &sealed[..length]);
             assert!(
@@ -255,6 +262,7 @@ mod tests {
         for body in bodies.iter() {
             seal_into(EnvelopeKind::LogChunk, 1, body, &mut stream);
         }
+
         let read = |mut bytes: &[u8]| -> Result<usize, EnvelopeError> {
             let mut count = 0;
             while !bytes.is_empty() {
@@ -263,6 +271,7 @@ mod tests {
             }
             Ok(count)
         };
+
         for length in 0..stream.len() {
             let torn = |error| matches!(error, EnvelopeError::Torn { .. });
             let result = read(&stream[..length]);
@@ -270,6 +279,7 @@ mod tests {
                 result.clone().map_or_else(torn, |count| count < 4),
                 "cut at {length}: {result:?}"
             );
+
             // Corruption before a torn end is still detected.
             for bit in 0..(length.min(HEADER_BYTES + 3)) * 8 {
                 let mut damaged = stream[..length].to_vec();
@@ -279,6 +289,7 @@ mod tests {
                 assert!(is_detected, "bit {bit}, cut at {length}: {error}");
             }
         }
+
         for bit in 0..stream.len() * 8 {
             let mut damaged = stream.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
@@ -311,6 +322,7 @@ mod tests {
             open(EnvelopeKind::Segment, 1, &prerelease),
             Err(EnvelopeError::Prerelease)
         );
+
         let sealed = seal(EnvelopeKind::Segment, 2, b"");
         assert!(matches!(
             open(EnvelopeKind::Manifest, 2, &sealed),

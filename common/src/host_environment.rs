@@ -90,6 +90,7 @@ impl HostEnvironment {
                 })
             }
         };
+
         let os = text(&json["os"])?;
         let architecture = text(&json["architecture"])?;
         Some(HostEnvironment {

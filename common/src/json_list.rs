@@ -49,6 +49,7 @@ pub fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
     while bytes.get(position) == Some(&b' ') {
         position += 1;
     }
+
     let start = position;
     let mut depth = 0_u32;
     while let Some(&byte) = bytes.get(position) {

@@ -66,6 +66,7 @@ pub fn parts(value: &Value) -> impl Iterator<Item = Part<'_>> {
         let Some((start, end, digest)) = find_reference(rest) else {
             return Some(Part::Inline(std::mem::take(&mut rest)));
         };
+
         let inline = &rest[..start];
         rest = &rest[end..];
         stored = Some(digest);
@@ -190,14 +191,17 @@ mod tests {
                 .map(|(_, text)| (*text).to_owned())
                 .ok_or(missing.clone())
         };
+
         let resolve = |value: &Value| ValueBudget::default().resolve(value, &read);
         assert_eq!(as_reference(&one), Some(stored[0].0));
         assert_eq!(resolve(&one).as_ref().map(Value::raw_json), Ok(texts[0]));
+
         let list = Value::from_raw_json(format!("[{}, 3, {}]", one.raw_json(), two.raw_json()));
         assert_eq!((as_reference(&list), references_in(&list).len()), (None, 2));
         let expected = "[[1, 2], 3, \"a } b\"]";
         assert_eq!(resolve(&list).as_ref().map(Value::raw_json), Ok(expected));
         assert!(Value::parse(list.raw_json()).is_ok_and(|parsed| parsed == list));
+
         let dangling = reference(Digest::default(), 7);
         assert_eq!(resolve(&dangling), Err(missing.clone()));
     }

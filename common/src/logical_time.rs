@@ -34,6 +34,7 @@ pub fn bind(
         bound.push((name, calendar.key(number)));
         bound.extend([(start, start_of(number)), (end, start_of(number.next()))]);
     }
+
     let name = SCHEDULED_TIME_PARAMETER;
     let is_declared = graph
         .parameters
@@ -46,6 +47,7 @@ pub fn bind(
             .map_or_else(|| last_due(graph, context, now), Ok)?;
         bound.push((name.to_owned(), time.rfc3339_seconds()));
     }
+
     for (name, text) in bound {
         values.insert(name.as_str().into(), Value::text(&text));
         if !context.explicit_parameters.contains(&name) {
@@ -80,6 +82,7 @@ impl RunRecord {
                 it.arguments.contains_key(name) || (name == OBJECT_PARAMETER && it.object.is_some())
             })
         };
+
         let given = self
             .initial_parameters
             .iter()
@@ -205,6 +208,7 @@ mod tests {
             bound(Some("2026-11-05"), None, now).unwrap()[0],
             "2026-11-05"
         );
+
         let early = bound(None, None, "2020-01-01T00:00:00Z").unwrap_err();
         assert!(
             early.message.starts_with("no partition has ended yet"),

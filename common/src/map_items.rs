@@ -161,6 +161,7 @@ impl ItemsRequest {
             })?;
             return Ok(files.finish());
         }
+
         let text = match large_value::as_reference(value) {
             Some(text) => catalog.large_value(text)?,
             None => value.raw_json().to_owned(),
@@ -168,6 +169,7 @@ impl ItemsRequest {
         if text.starts_with('[') {
             return Ok(text);
         }
+
         let value = Value::from_raw_json(text);
         match python_objects::with_views(&value).raw_json() {
             view if view.starts_with('[') => Ok(view.to_owned()),
@@ -195,12 +197,14 @@ impl ItemsRequest {
             combinations = combinations.saturating_mul(json_list::items(&list).count() as u64);
             lists.push(list);
         }
+
         let mut product = ListWriter::default();
         if combinations == 0 {
             return Ok(product.finish());
         } else if combinations > MATRIX_COMBINATIONS_MAX {
             return Err(ItemsError::TooManyCombinations);
         }
+
         let columns = dimensions.iter().zip(&lists).map(|(dimension, list)| {
             (
                 Value::text(&dimension.key),
@@ -374,6 +378,7 @@ mod tests {
             .unwrap(),
             ["a.jpg", "b/c.jpg"]
         );
+
         let list = MapItems {
             glob,
             ..MapItems::of("[1]", "x")
@@ -394,6 +399,7 @@ mod tests {
         ];
         let expected = expected.map(|(z, a)| format!(r#"{{"z": {z}, "a": {a}}}"#));
         assert_eq!(labels(&items).unwrap(), expected);
+
         let bindings: Vec<_> = items.bindings(&expected[1]).collect();
         assert_eq!(bindings, [("z", "0.10"), ("a", "8"), ("x", &*expected[1])]);
         assert_eq!(
@@ -415,6 +421,7 @@ mod tests {
             })
             .unwrap()
         };
+
         assert_eq!(batched(MapItems::of("large", "x")), ["[7, 8]", "[9]"]);
         assert_eq!(
             batched(MapItems::of("data", "x")),
@@ -432,11 +439,13 @@ mod tests {
         let many = format!("{:?}", [0; 1_001]);
         let square = matrix(&[("a", &many), ("b", &many)]);
         assert_eq!(labels(&square), Err(ItemsError::TooManyCombinations));
+
         let long = format!("[\"{}\"]", "x".repeat(MAP_BATCH_BYTES_MAX));
         assert_eq!(
             labels(&matrix(&[("a", &many), ("b", &long)])),
             Err(ItemsError::TooLong)
         );
+
         let batched = MapItems {
             batch: Some(1),
             ..MapItems::of(&long, "x")
@@ -478,6 +487,7 @@ mod tests {
                 .to_value(),
             )
         };
+
         let pack = Arc::new(Pack {
             blob: Digest::of(b"pack"),
             size: 9,

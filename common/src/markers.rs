@@ -45,11 +45,13 @@ impl Marker {
                 type_name: text("type")?,
             });
         }
+
         let kind = if json["kind"] == "dir" {
             ParameterKind::Dir
         } else {
             ParameterKind::File
         };
+
         Some(Marker::Path {
             location: text("dagmar_path")?,
             kind,

@@ -248,6 +248,7 @@ mod tests {
             };
             assert_eq!(MemberName::parse(&member.to_string()), Some(member));
         }
+
         for invalid in [
             "",
             "dagmar://c",

@@ -39,6 +39,7 @@ impl Namespace {
         if is_valid {
             return Ok(Namespace((text != DEFAULT_NAME).then(|| text.into())));
         }
+
         Err(Error::new(
             Code::Usage,
             format!("invalid namespace \"{}\"", sanitize(text)),
@@ -183,6 +184,7 @@ impl<T> Granted<T> {
                 (NamespaceSet::Only(names), value)
             }
         };
+
         Ok(Granted {
             namespaces,
             value: parse_value(value)?,
@@ -234,6 +236,7 @@ mod tests {
             .unwrap()
             .directory(Path::new("/data"));
         assert_eq!(directory, Path::new("/data/namespaces/ml-2"));
+
         for invalid in [
             "",
             "..",

@@ -91,6 +91,7 @@ mod tests {
         ] {
             assert!(is_name(name), "{name}");
         }
+
         let long = "x".repeat(PARAMETER_NAME_BYTES_MAX + 1);
         for name in ["", " ", "a b", "a=b", "a\0", "a\u{a0}b", &long] {
             assert!(!is_name(name), "{name}");

@@ -124,6 +124,7 @@ impl<'a> Calendar<'a> {
                 .unwrap_or_default()
                 .replace('#', "")
         };
+
         let key = short(number);
         if key == short(number.previous()) {
             key + "b"
@@ -196,6 +197,7 @@ impl<'a> Calendar<'a> {
             return Err(Error::new(Code::Usage, message)
                 .with_help("choose a later one, or move `from` of the pipeline's `partition`"));
         }
+
         match self.partition(number) {
             Some(_) => Ok(number),
             None => Err(Error::new(
@@ -225,6 +227,7 @@ impl<'a> Calendar<'a> {
                 .or_else(|| Some(local()?.timestamp()))
                 .map(|at| (at, at)),
         };
+
         interval.ok_or_else(|| {
             let Partitioning { name, first, .. } = self.partitioning;
             Error::new(
@@ -302,6 +305,7 @@ mod tests {
             assert_eq!(calendar.last_complete(partition.end_time.unwrap()), number);
             key
         };
+
         (range.start().0..=range.end().0)
             .map(PartitionNo)
             .map(key)
@@ -318,6 +322,7 @@ mod tests {
             spring[1..3],
             ["2026-03-29T01:00:00+01:00", "2026-03-29T03:00:00+02:00"]
         );
+
         let hours = Partitioning {
             name: "hour".into(),
             period: Period::Hour,

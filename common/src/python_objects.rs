@@ -46,6 +46,7 @@ pub fn replace_objects(value: &Value, mut replacement: impl FnMut(&str, &str) ->
         replaced.extend([&json[copied..object.start], replacement.raw_json()]);
         copied = object.end;
     }
+
     if copied == 0 {
         value.clone()
     } else {

@@ -46,6 +46,7 @@ impl RedrawFilter {
                 bytes = &bytes[end..];
                 continue;
             }
+
             bytes = rest;
             match byte {
                 b'\r' => self.carriage_return(out),
@@ -123,6 +124,7 @@ impl RedrawFilter {
             self.rows.clear();
             return self.pass(&line, out);
         }
+
         self.cursor += 1;
         if self.cursor == self.rows.len() {
             self.rows.push(Row::default());
@@ -137,6 +139,7 @@ impl RedrawFilter {
             [ESCAPE, b'[', ..] => (0x40..=0x7e).contains(&byte),
             _ => true,
         };
+
         if !is_complete && self.sequence.len() < SEQUENCE_BYTES_MAX {
             return;
         }
@@ -177,6 +180,7 @@ impl RedrawFilter {
         if self.plain_bytes > 0 {
             self.pass(b"\n", out);
         }
+
         self.rows[self.cursor] = Row {
             text: Vec::new(),
             is_redrawn: true,

@@ -55,18 +55,21 @@ impl Evaluator<'_> {
             Json::Object(fields) => fields,
             scalar => return Some(scalar.clone()),
         };
+
         if let Some(operation) = fields.get(EXPRESSION_KEY) {
             let Json::Array(operands) = self.evaluate(fields.get("of")?)? else {
                 return None;
             };
             return self.apply(operation.as_str()?, &operands);
         }
+
         if let Some(view) = fields.get(OBJECT_KEY) {
             return (!fields.contains_key("links")).then(|| view.clone());
         }
         if let Some(reference) = DataRef::from_json(json) {
             return Some(format_data(&reference).into());
         }
+
         let field = |(key, item): (&String, &Json)| {
             let item = Some(item).filter(|_| !key.starts_with(RESERVED_PREFIX))?;
             Some((key.clone(), self.evaluate(item)?))

@@ -98,6 +98,7 @@ impl Schedule {
         ) {
             return BTreeSet::new();
         }
+
         let is_hourly = self.cron.0.hours.values().len() == 24;
         let instants = self.cron.times_of_day().flat_map(|(hour, minute)| {
             let time = zone.to_ambiguous_timestamp(day.at(hour as i8, minute as i8, 0, 0));
@@ -198,6 +199,7 @@ impl FromStr for CronExpression {
         if words.len() != FIELDS.len() {
             return Err(CronError::FieldCount(words.len()));
         }
+
         let fields = words.iter().enumerate().map(|(index, word)| {
             let Field { name, allowed, .. } = FIELDS[index];
             normalize(index, word).ok_or_else(|| CronError::InvalidField {
@@ -207,6 +209,7 @@ impl FromStr for CronExpression {
             })
         });
         let fields = fields.collect::<Result<Vec<_>, _>>()?;
+
         // As in Vixie cron, either of day and weekday is enough, unless one starts with `*`.
         let needs_both = fields[2].starts_with('*') || fields[4].starts_with('*');
         let parser = CronParser::builder().dom_and_dow(needs_both).build();
@@ -267,6 +270,7 @@ impl CronExpression {
         if !ranges.any(|range| range.ends_with('7')) {
             return self.as_str().to_owned();
         }
+
         let weekdays: Vec<_> = self
             .0
             .days_of_week
@@ -323,6 +327,7 @@ impl CronExpression {
                 .trim_start()
                 .to_owned()
         };
+
         if self.0.matches_dom_and_dow() {
             vec![calendar(&weekdays, &numbers(days))]
         } else {
@@ -477,6 +482,7 @@ mod tests {
         for day in ["+1", "L", "15W", "?"] {
             check(&format!("0 0 {day} * *"), "invalid day");
         }
+
         for weekday in ["+1", "5L", "FRI#2"] {
             check(&format!("0 0 * * {weekday}"), "invalid weekday");
         }

@@ -86,6 +86,7 @@ impl ValueView {
                 self.clone()
             };
         };
+
         if (b.priority, &b.name) > (a.priority, &a.name) {
             let (left, equal, right) = self.split(&b.name);
             let (rank, value) = match &equal {
@@ -94,6 +95,7 @@ impl ValueView {
             };
             return b.replaced(other, rank, value, left.join(&b.left), right.join(&b.right));
         }
+
         let (left, equal, right) = other.split(&a.name);
         let (rank, value) = match &equal {
             Some((rank, value)) if *rank > a.rank => (*rank, value),
@@ -176,6 +178,7 @@ impl ValueView {
         if !node.left.collect_added(&left, added) {
             return false;
         }
+
         match equal {
             Some((_, value)) if !value.ptr_eq(&node.value) && value != node.value => return false,
             Some(_) => {}
@@ -413,6 +416,7 @@ mod tests {
                 is_stored: true,
             }
         };
+
         let seen = |files: &[(&str, Rank)]| {
             let overlay = files
                 .iter()
@@ -430,6 +434,7 @@ mod tests {
                 .map(|file| file.path().to_owned())
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(
             seen(&[("a", 1), ("a/b", 2), ("a.c", 1)]),
             ["a", "a.c", "a/b"]
@@ -484,6 +489,7 @@ mod tests {
                     *slot = (rank, value);
                 }
             }
+
             let [a, b] = sides;
             let joined = a.join(&b);
             let expected: Vec<_> = plain.into_iter().map(|(n, (r, v))| (n, r, v)).collect();
@@ -493,6 +499,7 @@ mod tests {
                 joined.join(&a).ptr_eq(&joined),
                 "joining a subset changes nothing"
             );
+
             let is_superset = text(&a).iter().all(|entry| text(&joined).contains(entry));
             let expected_added = text(&joined)
                 .into_iter()

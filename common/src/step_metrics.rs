@@ -55,6 +55,7 @@ impl<'a> MetricRecord<'a> {
             "track" => true,
             _ => return None,
         };
+
         let time = WallTime(
             fields
                 .next()?
@@ -74,6 +75,7 @@ impl<'a> MetricRecord<'a> {
                 .filter(|json| is_name(name) && is_valid(json))?;
             values.push((name.into(), json.into()));
         }
+
         Some(MetricRecord {
             is_tracked,
             time,
@@ -189,6 +191,7 @@ impl MetricSummary {
             value,
             source: OutputSource::Variable,
         };
+
         let mut outputs = Vec::new();
         let mut counts = Map::new();
         let mut tracked = Vec::new();
@@ -209,6 +212,7 @@ impl MetricSummary {
                 is_partial = true;
                 continue;
             };
+
             budget = rest;
             outputs.push(output(OutputKind::Metric.key(name), value));
             if last.count > 1 {
@@ -218,6 +222,7 @@ impl MetricSummary {
                 tracked.push(name);
             }
         }
+
         if is_partial || !counts.is_empty() || !tracked.is_empty() {
             let series = json!({ "counts": counts, "tracked": tracked, "is_partial": is_partial });
             outputs.push(output(
@@ -245,6 +250,7 @@ impl MetricSummary {
             let Some(name) = OutputKind::Metric.name_in(key) else {
                 continue;
             };
+
             // A worker moves values to the catalog if a step has very many outputs.
             if large_value::as_reference(value).is_some() {
                 summary.is_partial = true;
@@ -324,6 +330,7 @@ impl<'a> MetricSource<'a> {
             (NodeStatus::Failed, Some(AttemptStatus::Failed)) if !summary.is_empty() => summary,
             _ => return sources,
         };
+
         if let Some(last) = sources.last_mut() {
             last.summary = Some(summary);
         }
@@ -350,6 +357,7 @@ impl<'a> MetricSource<'a> {
             let Some(end) = text.bytes.iter().rposition(|byte| *byte == b'\n') else {
                 return;
             };
+
             let complete = pending.len() - text.bytes.len() + end + 1;
             let lines = String::from_utf8_lossy(&pending[..complete]);
             for MetricRecord {
@@ -370,6 +378,7 @@ impl<'a> MetricSource<'a> {
             }
             pending.drain(..complete);
         };
+
         let read = self
             .attempt
             .map_or(Ok(()), |attempt| read_log(attempt, &mut visit_text));
@@ -405,6 +414,7 @@ pub fn expand_outputs(
     {
         return;
     }
+
     let summary = MetricSummary::from_outputs(outputs);
     if !summary.is_partial && !summary.metrics.values().any(|last| last.is_tracked) {
         return;
@@ -418,6 +428,7 @@ pub fn expand_outputs(
         }
         Some(_) => {}
     });
+
     // Only step 0 is left of a series whose log is gone.
     let series = series
         .into_iter()
@@ -494,6 +505,7 @@ mod tests {
             }
             Ok(())
         };
+
         MetricSource {
             attempt: Some(&attempt),
             summary,
@@ -510,6 +522,7 @@ mod tests {
         ] {
             assert_eq!(MetricRecord::parse(line).unwrap().to_string(), line);
         }
+
         let invalid = [
             "other\t5\t\ta\t1",
             "log\t-5\t\ta\t1",

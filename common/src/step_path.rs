@@ -72,6 +72,7 @@ pub fn parse_step_path(path: &str) -> Result<String, Error> {
     if !has_empty_name && unescape(&expected) == unescape(path) {
         return Ok(dot_path);
     }
+
     let error = Error::new(
         Code::Usage,
         format!("invalid step path `{}`", sanitize(path)),

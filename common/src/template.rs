@@ -97,6 +97,7 @@ impl<'a> TemplateValues<'a> {
         if value.raw_json().len() > SUBSTITUTED_BYTES_MAX {
             return Err(TemplateError::TooLong);
         }
+
         let value = python_objects::with_views(&self.counted(value)?);
         let is_reference = large_value::as_reference(&value).is_some();
         let found = Rc::new(FoundValue {
@@ -303,6 +304,7 @@ impl<'t> Placeholder<'t> {
         if name == self.0 || found.is_reference {
             return values.counted(found.value.clone());
         }
+
         let mut json = found.json.get_or_init(|| found.value.to_json());
         let mut parent = name;
         for field in self.fields() {
@@ -316,6 +318,7 @@ impl<'t> Placeholder<'t> {
             {
                 return Err(TemplateError::NotText(self.to_string()));
             }
+
             let child = json
                 .get(field)
                 .or_else(|| json.get(field.parse::<usize>().ok()?));
@@ -449,6 +452,7 @@ mod tests {
                 .unwrap();
             PathPattern::new(&text).unwrap()
         };
+
         for value in ["*", "?", "[b]", "{b,c}", "\\b", "**"] {
             let literal = pattern("out/${x}", value);
             let glob = pattern("{z,out/${x}}*", value);
@@ -461,6 +465,7 @@ mod tests {
             assert!(literal.matches(format!("{own}/inner")), "{value}");
             assert_eq!(literal.base(), own);
         }
+
         let odd = Template("out/${odd}.json")
             .to_pattern(&TemplateValues::new(&values))
             .unwrap();
@@ -488,6 +493,7 @@ mod tests {
                 .unwrap_err()
                 .to_string()
         };
+
         assert_eq!(error("${town}"), "parameter `town` not found");
         assert_eq!(
             error("${item.tags.2}"),
@@ -498,6 +504,7 @@ mod tests {
             "the value of `large` is larger than 16 KiB"
         );
         assert!(error("${item}").starts_with("`item` is a list or a mapping"));
+
         let long = Value::text(&"x".repeat(SUBSTITUTED_BYTES_MAX / 2 + 1));
         let result = Template("${x}${x}").to_message(&TemplateValues::new(&|_| Some(long.clone())));
         assert_eq!(result, Err(TemplateError::TooLong));
@@ -523,11 +530,13 @@ mod tests {
             Ok(Some("0".repeat(12_000)))
         );
         assert_eq!(lookups.get(), 1);
+
         // Neither of these produces much text.
         assert_eq!(
             variable("${p}".repeat(100)),
             Err(TemplateError::ReadsTooMuch)
         );
+
         let distinct = (0..100)
             .map(|number| format!("${{p{number}.0.0.0}}"))
             .collect();

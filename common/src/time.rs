@@ -42,6 +42,7 @@ impl Span {
         if number.is_empty() {
             return None;
         }
+
         let micros = match unit {
             "ms" => 1_000,
             "" | "s" => 1_000_000,
@@ -50,6 +51,7 @@ impl Span {
             "d" => 24 * 3_600_000_000,
             _ => return None,
         };
+
         // A number with too many digits is well-formed, but above every limit.
         let number: u64 = number.parse().unwrap_or(u64::MAX);
         Some(Span(number.saturating_mul(micros)))

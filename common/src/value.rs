@@ -228,12 +228,14 @@ mod tests {
         ] {
             check(json, json);
         }
+
         for number in [
             "100000000000000000000000001",
             "0.1000000000000000055511151231257827",
         ] {
             check(number, number);
         }
+
         check("[1.10,2e5,1E400]", "[1.10, 2e5, 1E400]");
         for text in [
             "12e4567", "1e10", "007", "1.", ".5", "+1", "0x1f", "NaN", "True", "", "a b",
@@ -282,12 +284,14 @@ mod tests {
                 assert_eq!(value.unquoted(), quoted);
                 continue;
             }
+
             let is_text = value.as_text().is_some();
             let expected = if is_text {
                 text.as_str()
             } else {
                 text.trim_matches(JSON_WHITESPACE)
             };
+
             assert_eq!(value.unquoted(), expected);
             assert_eq!(Value::infer(&value.unquoted()), value, "{text:?} is stable");
             let json = Value::parse(value.raw_json()).expect("valid JSON");

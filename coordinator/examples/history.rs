@@ -40,6 +40,7 @@ fn main() -> anyhow::Result<()> {
             }
         )
     };
+
     let find = |segment| {
         let contents = store.contents(&segment).ok()?;
         Some((
@@ -48,6 +49,7 @@ fn main() -> anyhow::Result<()> {
             contents,
         ))
     };
+
     let found = store.list()?.into_iter().find_map(find);
     let (segment, entry, contents) = found.context("the store has no finished run")?;
     let template = store.open(&segment, &entry)?;

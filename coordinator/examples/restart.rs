@@ -75,6 +75,7 @@ fn measure(directory: &Path) -> anyhow::Result<()> {
         for (position, batch) in replay::decode_batches(&entries, state.last_applied()) {
             state.apply(position, batch?, &mut applied);
         }
+
         anyhow::ensure!(
             bytes >= LOG_BYTES,
             "{bytes} bytes of log behind the snapshot"
@@ -138,6 +139,7 @@ fn write(directory: &Path) -> anyhow::Result<()> {
             log.submit(runs)?;
         }
     }
+
     log.flush()?;
     println!(
         "{} MiB of log behind it: trials and submissions of {runs} runs",
@@ -234,6 +236,7 @@ impl Log {
                 bytes,
             }])?;
         }
+
         while self.state.has_agenda() {
             self.add(vec![Command::Continue])?;
         }
@@ -266,6 +269,7 @@ impl Log {
         if outcomes.is_empty() {
             return Ok(false);
         }
+
         self.add(vec![Command::Outcomes {
             worker: WORKER,
             outcomes,
@@ -321,6 +325,7 @@ fn layered_graph(number: u32) -> Graph {
     for node in 0..NODES {
         section.node(&format!("t{node}"), NodeKind::Task(TaskNo(0)), true);
     }
+
     for node in LAYER_WIDTH..NODES {
         for parent in 0..3 {
             let parent =

@@ -42,6 +42,7 @@ fn measure(directory: &Path, commits: usize) -> anyhow::Result<()> {
         let data = vec![7; bytes];
         let mut store_times = Vec::new();
         let mut baseline_times = Vec::new();
+
         // Alternate, so that other load on the machine affects both equally.
         for _ in 0..commits {
             let persist = propose(&mut replica, &data)?;
@@ -53,12 +54,14 @@ fn measure(directory: &Path, commits: usize) -> anyhow::Result<()> {
                     .and_then(|()| baseline_file.sync_data())
             })?);
         }
+
         println!(
             "{bytes:>8}  {:>30}  {:>30}",
             percentiles(store_times),
             percentiles(baseline_times)
         );
     }
+
     drop(store);
     let started_at = Instant::now();
     let opened = LocalLogStore::open(&directory.join("log"))?;

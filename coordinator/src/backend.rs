@@ -75,6 +75,7 @@ impl ClusterBackend {
                 format!("the tag is longer than the limit of {RUN_CONTEXT_NAME_BYTES_MAX} bytes");
             return Err(Error::new(Code::Usage, message).with_help("pass long text as a parameter"));
         }
+
         self.destinations.check(&submission.context)?;
         // A notifier that was removed after a deployment must not stop the pipeline.
         if submission.context.deployment.is_none() {
@@ -210,11 +211,13 @@ impl RunBackend for ClusterBackend {
             )
             .with_help(format!("dagmar show {run} --on ADDRESS")));
         }
+
         let _guard = self.admit(&launch.submission)?;
         if launch.import.is_some() {
             self.blobs.import_checkpoints(&mut launch.submission)?;
         }
         let run = self.live.launch(&launch, Some(&self.history))?;
+
         // The run is accepted even if its warnings cannot be computed.
         let warnings = self
             .live

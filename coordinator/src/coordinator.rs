@@ -78,6 +78,7 @@ impl Coordinator {
             // This thread alone sets the reason, so it cannot be set already.
             let _ = exit_slot.set(failure.map(|error| error.to_string()));
         };
+
         let driver = std::thread::Builder::new()
             .name("driver".to_owned())
             .spawn(work)?;
@@ -158,6 +159,7 @@ fn drive<L: WorkerTransport>(
             Err(error) => return Err(DriverError::Disk(error.to_string())),
         },
     };
+
     let OpenLog {
         log,
         snapshots,
@@ -167,6 +169,7 @@ fn drive<L: WorkerTransport>(
         starts_with_command,
     } = log;
     let now = clock::now();
+
     // Hosts that start together must not campaign at the same time.
     let seed = now.boot.0 ^ owner.replica.0;
     // A local run's log starts with its submission; a daemon does not wait for one.

@@ -217,6 +217,7 @@ pub(crate) fn stage(
         total,
         bytes: chunk.to_vec(),
     };
+
     for reply in handle.cluster().propose_all(chunks.map(stage).collect())? {
         match reply {
             Reply::Dropped => return Ok(Err(Refusal::NotStaged)),
@@ -297,6 +298,7 @@ fn stream_entries(
         }
         Ok(())
     };
+
     let produce = move || {
         // Without the error, the reader would take a partial run log for complete, and archive it.
         if let Err(error) = isolated(send_all) {
@@ -325,6 +327,7 @@ pub(crate) fn progress_of(view: &RunView<'_>, max_steps: usize) -> RunProgress {
         0 => (Vec::new(), view.root_len()),
         max_steps => select_steps(view.root_steps(), max_steps),
     };
+
     let nested_maps = match max_steps.min(NESTED_MAPS_MAX) {
         0 => Vec::new(),
         limit => view.nested_maps().take(limit).collect(),

@@ -107,6 +107,7 @@ impl WorkerLogs {
         } else {
             0
         };
+
         if offset < length {
             // A duplicate: the same bytes arrived directly and through another coordinator.
             return Ok(length);
@@ -115,6 +116,7 @@ impl WorkerLogs {
             let message = format!("segment {number} has {length} bytes, not {offset}");
             return Err(Error::new(Code::Usage, message));
         }
+
         let parsed =
             complete_chunks(bytes).map_err(|error| damaged_upload_error(&error.to_string()))?;
         let is_late = parsed
@@ -123,12 +125,14 @@ impl WorkerLogs {
         if parsed.last().map_or(0, |(_, range)| range.end) != bytes.len() {
             return Err(damaged_upload_error("the last chunk is truncated"));
         }
+
         write_at(&path, offset, bytes).map_err(|e| Error::storage("write", &path, &e))?;
         if is_late {
             let since = SystemTime::UNIX_EPOCH;
             let redacted = log_segments::redact(&directory, number, &inner.redacted, since);
             redacted.map_err(|error| read_error(&directory, &error))?;
         }
+
         let chunks = parsed.into_iter().map(|(fence, range)| {
             (
                 fence,
@@ -188,6 +192,7 @@ impl WorkerLogs {
                 redacted.pop_first();
             }
         }
+
         for worker in fs::read_dir(&self.root).map_err(to_error)? {
             let directory = worker.map_err(to_error)?.path();
             for number in segments_in(&directory).map_err(to_error)? {
@@ -255,6 +260,7 @@ impl LogReader for WorkerLogs {
         if !location.is_truncated() && !self.wait_for(location) {
             return Err(output_missing_error(location));
         }
+
         let directory = self.directory(location.worker);
         if !directory.exists() {
             return Ok(());
@@ -510,6 +516,7 @@ mod tests {
             Ok(length),
             "a duplicate is ignored"
         );
+
         // The coordinator dies in the middle of the next write.
         let path = segment_path(&logs.directory(WORKER.short()), 1);
         fs::write(&path, [&first[..], &second[..second.len() - 1]].concat()).unwrap();

@@ -130,6 +130,7 @@ fn allocated_per_run(
     while handle.read(|state| state.runs().next().is_some())? {
         std::thread::sleep(Duration::from_millis(20));
     }
+
     let waiting = (0..waiting_runs).map(|number| submission(100 + number, "{command: x}"));
     let replies = handle.propose_all(waiting.collect())?;
     assert!(
@@ -137,6 +138,7 @@ fn allocated_per_run(
             .iter()
             .all(|reply| matches!(reply, Reply::Submitted { .. }))
     );
+
     let mut min_bytes = usize::MAX;
     for number in 1..=10 {
         let submit = submission(number, "{type: stub}");

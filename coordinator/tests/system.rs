@@ -30,6 +30,7 @@ fn a_snapshot_is_durable_before_its_rename_and_before_log_truncation() {
     let lines = BufReader::new(child.stdout.take().unwrap())
         .lines()
         .map_while(Result::ok);
+
     // Without a reader of its output the writer ends.
     assert_eq!(
         lines
@@ -38,6 +39,7 @@ fn a_snapshot_is_durable_before_its_rename_and_before_log_truncation() {
             .count(),
         ENTRIES
     );
+
     child.wait().unwrap();
     let snapshots = temp.path().join("snapshots").display().to_string();
     let mut disk = DiskModel::default();

@@ -235,12 +235,14 @@ impl FieldLayout {
                 width: value_bytes(number),
             },
         };
+
         let occurrence_bytes = match content {
             Content::Numbers { .. } => 0,
             // Lists grow in advance, and are converted to lists of our own types.
             _ if is_repeated(field) => value_bytes(&kind) + 2 * ALLOCATION_BYTES,
             _ => ALLOCATION_BYTES,
         };
+
         FieldLayout {
             occurrence_bytes,
             content,
@@ -272,6 +274,7 @@ fn struct_bytes(message: &MessageDescriptor) -> usize {
             value_bytes(&field.kind())
         }
     };
+
     let plain = message
         .fields()
         .filter(|field| field.containing_oneof().is_none());
@@ -329,6 +332,7 @@ mod tests {
                     section.edge(NodeNo(parent), EdgeKind::Needs, node);
                 }
             }
+
             let task = |number| {
                 let argv = ["./train".to_owned(), format!("--seed={number}")].into();
                 Task {
@@ -336,6 +340,7 @@ mod tests {
                     ..Task::default()
                 }
             };
+
             let tasks = (0..task_count).map(task).collect();
             let graph = Graph {
                 tasks,

@@ -22,6 +22,7 @@ pub(crate) fn take_field<'a>(rest: &mut &'a [u8]) -> Option<Field<'a>> {
         skip_field(wire_type, number, rest, DecodeContext::default()).ok()?;
         &[]
     };
+
     Some(Field {
         number,
         content,

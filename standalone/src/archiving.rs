@@ -87,11 +87,13 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
         if presence != Ok(RunPresence::Interrupted) {
             continue;
         }
+
         // A corrupt archive is reported when that run is resumed; it must not block other runs.
         let Ok(Some(archive)) = Archive::newest(&history, &run) else {
             continue;
         };
         let generation = archive.manifest.record.generation;
+
         // An archive of an earlier generation: the retry was interrupted, and can be resumed.
         if generation < live_directory::generation(project, &run) {
             continue;
@@ -99,6 +101,7 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
         let Some(live) = LiveRun::adopt(project, &run)? else {
             continue;
         };
+
         keep_origin(project, &live)?;
         if Stamp::Local.is_on(live.dir()) {
             // The owner may have delivered it already. An unreachable sink must not block other

@@ -73,6 +73,7 @@ pub fn check_single_step(
     } else {
         format!(" and {} more", others.len())
     };
+
     let message = format!(
         "{}{more} would be overwritten by artifacts of {from}",
         sanitize(first)
@@ -127,6 +128,7 @@ fn unsaved_file(
             file.metadata().ok()?
         }
     };
+
     Some(UnsavedFile {
         name: display_path(&entry.path),
         modified_at: modified_at(&metadata),

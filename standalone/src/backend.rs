@@ -233,6 +233,7 @@ impl RunBackend for StandaloneBackend {
             // Opening the run discards a retry that was never accepted.
             self.with_run(run, |_| Ok(()))?;
         }
+
         match self.locate(run)? {
             Location::Owner(_) => Ok(None),
             Location::Interrupted => Err(dagmar_api::interrupted_error(run)),
@@ -275,6 +276,7 @@ impl RunBackend for StandaloneBackend {
         {
             self.notices.warn(message);
         }
+
         for run in runs
             .iter_mut()
             .filter(|run| run.status != RunStatus::Succeeded)
@@ -324,6 +326,7 @@ impl RunBackend for StandaloneBackend {
         if live_directory::presence_of(&self.project, run)? != Some(RunPresence::Interrupted) {
             return Ok(None);
         }
+
         let directory = self.project.live_dir(run);
         let (command, detail) = match recovery {
             RecoveryAction::Resume(StartMode::Detached) => {
@@ -354,6 +357,7 @@ impl RunBackend for StandaloneBackend {
         if !directory.is_dir() {
             return Ok(run_log);
         }
+
         let context = &mut run_log.record.context;
         recorded_code::apply(&directory, context)?;
         if self.locate(run) == Ok(Location::Interrupted) {

@@ -140,6 +140,7 @@ fn write(
             appended.map_err(to_error)?;
         }
     }
+
     if let Some(files) = files {
         let store = directory.catalog()?;
         let mut uses = BlobUses::collect(store, |references| {
@@ -162,12 +163,14 @@ fn write(
             lines.extend(lost_results(newest, store, &|blob| !store.contains(blob)));
             directory.notices.warn(lines.join("\n  "));
         }
+
         if let Some(names) = list_paths(&included) {
             let notice = format!(
                 "the export includes inputs that are ignored by git or outside the project: {names}"
             );
             directory.notices.info(notice);
         }
+
         if let Some(warning) = describe_omissions(&newest.manifest.record, &omissions) {
             directory.notices.warn(warning);
         }
@@ -178,6 +181,7 @@ fn write(
             ));
         }
     }
+
     tar.into_inner()
         .map_err(to_error)?
         .flush()
@@ -200,6 +204,7 @@ fn append_inputs(
     let Export {
         project, target, ..
     } = *export;
+
     // Traces have paths without links. One that no longer exists may have come with an import.
     let resolve = |path: &PathBuf| {
         path.canonicalize()
@@ -210,6 +215,7 @@ fn append_inputs(
     if origin.own().is_none() {
         inputs.ignore_working_tree();
     }
+
     let mut roots = BTreeSet::new();
     let mut exclusions = Vec::new();
     for archive in generations {
@@ -221,6 +227,7 @@ fn append_inputs(
             Trace::named_in(&step.outputs).map_or(Ok(()), |trace| inputs.add_trace(trace))
         })?;
     }
+
     // Steps that run in copies get the credential files that git tracks.
     let mut credentials = HashSet::new();
     let mut public = HashSet::new();
@@ -231,6 +238,7 @@ fn append_inputs(
             Err(error) if error.code == Code::NotFound => continue,
             snapshot => snapshot?,
         };
+
         inputs.add_snapshot(&snapshot);
         for (path, content) in snapshot.files() {
             listed.insert(path.to_owned());
@@ -267,6 +275,7 @@ fn append_inputs(
             included.insert(file.path.clone());
             let name = Path::new(BLOBS).join(file.hash.to_string());
             let appended = tar.append_data(&mut header(file.size), name, (&opened).take(file.size));
+
             // The file was hashed before it was copied.
             let copied = appended
                 .and_then(|()| (&opened).rewind())
@@ -317,6 +326,7 @@ fn describe_omissions(record: &RunRecord, omissions: &Omissions) -> Option<Strin
     if omissions.has(Omission::External) {
         lines.push("--external PATH    includes the inputs at or below a path".to_owned());
     }
+
     let run = &record.run_id;
     (!lines.is_empty()).then(|| {
         format!(
@@ -345,6 +355,7 @@ fn append_blobs(
         tar.append_file(name(blob), &mut store.read(blob)?)
             .map_err(to_error)?;
     }
+
     let mut reader = ContentReader::new(store);
     for file in files {
         if written.contains(&file.hash) {
@@ -438,6 +449,7 @@ fn install(
             &format!("the `{RUNS}` directory is missing"),
         ));
     }
+
     let install = |name: &String| {
         let run = check_run_id(name)?;
         install_run(project, &run, &runs.join(name)).map(|()| run)
@@ -450,12 +462,14 @@ fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<()
     let to_error = |error| Error::storage("read", file, &error);
     let mut tar = tar::Archive::new(BufReader::new(File::open(file).map_err(to_error)?));
     let mut writer = catalog.map(BlobStore::writer).transpose()?;
+
     // An import skips nothing, so it needs no seeks and can read from a pipe.
     let entries = if catalog.is_some() {
         tar.entries()
     } else {
         tar.entries_with_seek()
     };
+
     for entry in entries.map_err(|error| not_a_bundle(file, &error))? {
         let mut entry = entry.map_err(|error| not_a_bundle(file, &error))?;
         let path = entry.path().map_err(to_error)?.into_owned();
@@ -472,6 +486,7 @@ fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<()
                 &format!("unsafe entry {}", path.display()),
             ));
         }
+
         if let Ok(name) = path.strip_prefix(BLOBS) {
             if let Some((writer, blob)) = writer
                 .as_mut()
@@ -546,6 +561,7 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
         )
         .with_help(format!("dagmar wait {run}    then import again")));
     }
+
     let mut has_new = false;
     for generation in file_names(unpacked)? {
         let from = unpacked.join(&generation);
@@ -557,6 +573,7 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
                 &format!("the record belongs to {}", record.run_id),
             ));
         }
+
         if record.generation.to_string() != generation {
             let reason = format!("the record is that of generation {}", record.generation);
             return Err(not_a_bundle(&from, &reason));
@@ -571,6 +588,7 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
         }
         check_same_run(run, &from, &to)?;
     }
+
     if let Some(archive) = Archive::newest(&history, run)?.filter(|_| has_new) {
         files::sync_all(&[run_directory, history.runs_dir()])?;
         history.add_to_index(&archive.manifest)?;
@@ -587,6 +605,7 @@ fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), E
     if manifest(imported)? == manifest(existing)? {
         return Ok(());
     }
+
     let help = format!(
         "dagmar rm {}    then import again",
         shell_quote(run.as_str())

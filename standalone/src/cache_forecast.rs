@@ -109,6 +109,7 @@ pub(crate) fn changed_variables(
             .cloned()
             .collect()
     };
+
     let mut changed: Vec<KeyPart> = cache.changed_variables(&start, key).unwrap_or_else(all);
     if secrets == SecretLookups::Forbidden {
         changed.retain(|part| !matches!(part, KeyPart::Secret(_)));
@@ -174,6 +175,7 @@ impl Walk<'_> {
                 ready.extend((*edges == section.incoming(next)).then_some(next));
             }
         }
+
         // A step that also follows a failure handler has not been reached.
         let is_waiting = |node: NodeNo| {
             let edges = incoming[node.0 as usize].0;
@@ -213,6 +215,7 @@ impl Walk<'_> {
         if let Some(returns) = &frame.reduced {
             Arc::make_mut(&mut task).returns.clone_from(returns);
         }
+
         let start = scope.and_then(|scope| self.trial(frame, node, &task, scope));
         let step = self
             .forecast
@@ -252,6 +255,7 @@ impl Walk<'_> {
                 items: items.item_names().map(Arc::from).collect(),
             });
         let maps: Arc<[MapNames]> = parent.maps.iter().cloned().chain([names]).collect();
+
         // Every frame is followed, also after one whose result is unknown.
         let mut results = Vec::new();
         for (index, overlay) in (0..).zip(self.frame_values(composite, &scope)?) {
@@ -266,6 +270,7 @@ impl Walk<'_> {
                 reduced: None,
             }));
         }
+
         let results = results.into_iter().collect::<Option<Vec<_>>>()?;
         let mut outputs = self.merge(composite, &results);
         let Some(section) = composite.reducer() else {
@@ -308,6 +313,7 @@ impl Walk<'_> {
                 .filter_map(Composite::allowance);
             allowances.any(|allowance| allowance.failures_as == name)
         };
+
         let mut inputs = ValueView::default();
         for output in merged.iter_mut().filter(|output| !is_failures(&output.key)) {
             let is_list = output.source == OutputSource::File;
@@ -316,6 +322,7 @@ impl Walk<'_> {
             }
             inputs = inputs.with(&output.key, Rank::from(is_list), output.value.clone());
         }
+
         let mut returns = Vec::new();
         inputs.for_each(&mut |name, rank, value| {
             let is_list = rank & 1 == 1 && value.raw_json().starts_with('[');
@@ -370,6 +377,7 @@ impl Walk<'_> {
                 *is_list |= rank & 1 == 1;
             });
         }
+
         if composite.is_map() {
             for name in self.declared_returns(composite) {
                 merged.entry(name.into()).or_default().1 = true;
@@ -378,6 +386,7 @@ impl Walk<'_> {
                 merged.insert(allowance.failures_as.as_str().into(), (Vec::new(), true));
             }
         }
+
         let output = |(key, (mut values, is_list)): (Arc<str>, (Vec<Value>, bool))| {
             let value = if is_list && composite.is_map() {
                 let items: Vec<&str> = values.iter().map(Value::raw_json).collect();
@@ -432,6 +441,7 @@ impl Walk<'_> {
             ),
             None => (scope, frame.maps.clone()),
         };
+
         let Submission {
             run, tag, context, ..
         } = self.submission;

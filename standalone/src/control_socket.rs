@@ -46,6 +46,7 @@ impl OwnerSocket {
                 tracing::warn!(%error, "other terminals cannot reach this run");
             }
         };
+
         let builder = std::thread::Builder::new().name("owner-socket".to_owned());
         let thread = builder.spawn(serve).map_err(to_error)?;
         Ok(OwnerSocket {

@@ -87,18 +87,21 @@ pub fn records_error(live_dir: &Path, error: &std::io::Error) -> Error {
     if error.kind() != ErrorKind::InvalidData {
         return Error::storage("read", &path, error);
     }
+
     if error
         .get_ref()
         .is_some_and(|cause| cause.is::<DamagedWatermark>())
     {
         return watermark_error(live_dir);
     }
+
     let cause = error
         .get_ref()
         .and_then(|cause| cause.downcast_ref::<EnvelopeError>());
     if let Some(newer @ EnvelopeError::UnsupportedVersion { .. }) = cause {
         return newer_version_error(&format!("the worker's records of {run} were"), &path, newer);
     }
+
     let detail = cause.map_or_else(|| error.to_string(), |cause| format!("a record {cause}"));
     let error = Error::new(
         Code::Damaged,

@@ -78,10 +78,12 @@ pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, E
             drop(stdin);
             stdout.read_to_end(&mut response)?;
         }
+
         // A long-lived parent, such as the web UI, must not accumulate zombies.
         let _ = dagmar_daemon::spawn_thread("reaper", move || drop(child.wait()));
         Ok(Response::decode(&*response)?)
     };
+
     let to_error = |cause: &dyn std::fmt::Display| {
         Error::new(
             Code::Internal,
@@ -89,6 +91,7 @@ pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, E
         )
         .with_help("rerun without --detach to see the error")
     };
+
     match exchange().map_err(|error| to_error(&error))? {
         Response {
             error: Some(error), ..
@@ -115,6 +118,7 @@ pub fn accept(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
             error: Some(error.into()),
         },
     };
+
     // The run is durable, so it continues even if the parent is gone.
     let _ = io::stdout()
         .write_all(&response.encode_to_vec())
@@ -130,6 +134,7 @@ fn start(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
             format!("cannot read the request from the parent process: {cause}"),
         )
     };
+
     let mut bytes = Vec::new();
     io::stdin()
         .read_to_end(&mut bytes)
@@ -145,6 +150,7 @@ fn start(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
             .recover(&run, RecoveryAction::Resume(mode))?
             .ok_or_else(|| taken_over_error(&run));
     };
+
     let generation = request.generation;
     let launch = RunLaunch {
         submission: submission(submit).map_err(|error| invalid(&error))?,

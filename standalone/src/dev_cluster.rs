@@ -110,6 +110,7 @@ impl DevCluster {
             let message = format!("a cluster is already running in {}", self.0.display());
             return Err(Error::new(Code::StillRunning, message).with_help("dagmar dev stop"));
         }
+
         let mut started = StartedCluster {
             manifest: DevManifest {
                 token_file: self.token_file(),
@@ -147,6 +148,7 @@ impl DevCluster {
             .find(|it| it.leads && name == "leader");
         let process = leader.map_or_else(|| manifest.process(name), Ok)?;
         self.signal(process, signal);
+
         // Otherwise a restart would find a process that is about to exit.
         if [Signal::KILL, Signal::TERM, Signal::INT].contains(&signal) {
             self.wait_for_exit(std::slice::from_ref(process));
@@ -164,11 +166,13 @@ impl DevCluster {
                 format!("{name} is already running"),
             ));
         }
+
         let (restarted, _) = if process.address.is_empty() {
             self.spawn_worker(name, &manifest.addresses())?
         } else {
             self.spawn_coordinator(name, &process.address, &manifest.addresses())?
         };
+
         let processes = manifest
             .coordinators
             .iter_mut()
@@ -247,6 +251,7 @@ impl DevCluster {
         } else {
             address
         };
+
         let store = format!("file://{}", self.0.join(STORE).display());
         let common = [
             "coordinator",
@@ -261,6 +266,7 @@ impl DevCluster {
         } else {
             &[]
         };
+
         let mut child = self.spawn(name, &[&common, replicated].concat())?;
         let start = Instant::now();
         loop {
@@ -279,6 +285,7 @@ impl DevCluster {
                     child,
                 ));
             }
+
             if start.elapsed() > PROCESS_TIMEOUT || matches!(child.try_wait(), Ok(Some(_))) {
                 return Err(self.start_failure(name));
             }
@@ -379,6 +386,7 @@ impl DevCluster {
                     .with_help(format!("dagmar dev kill {name}")));
             }
         }
+
         let data = manifest
             .workers
             .iter()
@@ -449,6 +457,7 @@ impl StartedCluster {
         if names.len() > 1 {
             cluster.create_shared_state(&names)?;
         }
+
         let members = addresses.join(",");
         for (name, address) in names.iter().zip(addresses) {
             let (coordinator, child) = match cluster.spawn_coordinator(name, address, &members) {
@@ -459,6 +468,7 @@ impl StartedCluster {
             children.push(child);
             manifest.coordinators.push(coordinator);
         }
+
         for number in 1..=workers {
             let (worker, child) =
                 cluster.spawn_worker(&format!("worker-{number}"), &manifest.addresses())?;
@@ -549,6 +559,7 @@ fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
             Ok(_) => {}
         }
     }
+
     Err(Error::new(
         Code::Unreachable,
         "the cluster started, but no worker completed the readiness check",
@@ -591,6 +602,7 @@ mod tests {
         let directory = TempDir::new().unwrap();
         let cluster = DevCluster::open(directory.path()).unwrap();
         assert_eq!(cluster.read_manifest(), Ok(None));
+
         let coordinator = DevProcess {
             name: "coordinator-1".to_owned(),
             pid: 7,
@@ -609,11 +621,13 @@ mod tests {
         };
         cluster.write_manifest(&manifest).unwrap();
         assert_eq!(cluster.read_manifest(), Ok(Some(manifest.clone())));
+
         let text = fs::read_to_string(cluster.path().join(MANIFEST)).unwrap();
         assert!(
             text.contains("\"leads\": true") && !text.contains("\"leads\": false"),
             "{text}"
         );
+
         // These ids belong to other processes, if to any.
         assert!(
             !manifest

@@ -52,6 +52,7 @@ pub(crate) fn ended_run(
     let project = &directory.project;
     let mut run_log = source.run_log(run)?;
     let record = run_log.record.clone();
+
     // The id becomes a path.
     if record.run_id != *run {
         return Err(Error::new(
@@ -59,6 +60,7 @@ pub(crate) fn ended_run(
             format!("the record of {run} has another run"),
         ));
     }
+
     if record.status == RunStatus::Running {
         return Err(
             Error::new(Code::StillRunning, format!("{run} has not ended yet"))
@@ -66,6 +68,7 @@ pub(crate) fn ended_run(
                 .with_help(format!("dagmar cancel {run}    ends the run")),
         );
     }
+
     project.prepare()?;
     let history = project.history();
     let lost = Arc::<AtomicU64>::default();
@@ -104,12 +107,14 @@ pub(crate) fn ended_run(
         let _ = fs::remove_dir_all(&staging);
         written?;
     }
+
     let Some(archive) = Archive::newest(&history, run)? else {
         return Err(Error::new(
             Code::Internal,
             format!("{run} was not archived"),
         ));
     };
+
     let local_record = &archive.manifest.record;
     if (local_record.generation, local_record.submitted_at)
         != (record.generation, record.submitted_at)
@@ -118,6 +123,7 @@ pub(crate) fn ended_run(
             format!("a different run named {run} already exists, or {run} was retried locally");
         return Err(Error::new(Code::RunIdTaken, message).with_help(format!("dagmar show {run}")));
     }
+
     let store = directory.catalog()?;
     let fetch = |blobs: &[Digest]| source.download_blobs(blobs, store);
     blobs::download(store, &fetch, &|it| {
@@ -138,6 +144,7 @@ pub(crate) fn ended_run(
     if is_new {
         history.add_to_index(&archive.manifest)?;
     }
+
     if let lost @ 1.. = lost.load(Ordering::Relaxed) {
         let attempts = display::format_count(lost, "attempt");
         directory.notices.warn(format!(
@@ -185,6 +192,7 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
             }
         }
     }
+
     archives.retain(|(_, entry)| removals.get(&entry.run) < Some(&entry.generation));
     archives.sort_by_key(|(_, entry)| match &entry.kind {
         EntryKind::Archive { run, .. } => (entry.generation, run.summary.ended_at),
@@ -198,6 +206,7 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
         if newest >= Some(entry.generation) {
             continue;
         }
+
         let archive = segments.open(&segment, &entry)?;
         if archive.manifest.record.run_id != run {
             return Err(Error::new(
@@ -205,6 +214,7 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
                 format!("the archive of {run} has another run"),
             ));
         }
+
         store.download_referenced(&|it| blobs::follow_run(it, archive.run_log()?))?;
         Stamp::Own.remove_from(&history.run_directory(&run)?)?;
         history.add_to_index(&archive::copy_into(&history, &archive)?)?;
@@ -242,6 +252,7 @@ impl LocalOutput {
                 attempts.filter_map(|it| Some(((node.path.clone(), it.started_at), it.log?))),
             );
         }
+
         Ok(LocalOutput {
             directory: archive.logs(),
             locations,
@@ -275,6 +286,7 @@ impl OutputCopier {
                 .as_ref()
                 .is_ok_and(|fragment| (&*fragment.path, fragment.attempt) == (path, attempt))
         };
+
         let mut omitted = 0;
         let mut end = None;
         while let (None, Some(Ok(fragment))) = (&end, self.fragments.next_if(is_next)) {
@@ -299,6 +311,7 @@ impl OutputCopier {
             }
             end = fragment.end;
         }
+
         let Some(end) = end else {
             self.lost.fetch_add(1, Ordering::Relaxed);
             return self.segments.finish(fence, 0, false).location;

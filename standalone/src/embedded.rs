@@ -164,6 +164,7 @@ impl EmbeddedCluster {
                 OpenLog::open(&directory)
             }
         };
+
         let mut log =
             log.map_err(|error| corruption::open_log_error(&settings.directory, &error))?;
         log.starts_with_command |= mode == OpenMode::Cancel;
@@ -171,6 +172,7 @@ impl EmbeddedCluster {
         let cpus = identity.cpu_millis / 1_000;
         let incarnation = identity.incarnation.number;
         tracing::debug!(?mode, cpus, incarnation, "starting the embedded cluster");
+
         // The supervisor re-executes this binary, so it does not inherit this process's memory.
         let mut config =
             ExecutorConfig::in_place(settings.directory.clone(), settings.project.clone());
@@ -190,6 +192,7 @@ impl EmbeddedCluster {
                 .environment
                 .push((crate::python_path::VARIABLE.into(), path));
         }
+
         if settings.share.is_none() {
             config.shared_python = shared_library_dir(&config.environment);
         }
@@ -211,6 +214,7 @@ impl EmbeddedCluster {
                 Stages::isolated(&settings.directory, remote, storage)?
             }
         };
+
         let blobs = stages.blob_source();
         let driver = WorkerDriver::start_local(identity.clone(), config, stages, wake);
         let driver = driver.map_err(|error| match error.kind() {
@@ -229,6 +233,7 @@ impl EmbeddedCluster {
         let mut transport = InProcessWorker::new(driver, sender, fault.clone());
         transport.share = settings.share.clone();
         let worker = worker_hello(identity, held);
+
         // The owner archives the run, with the output of its steps.
         let config = CoordinatorConfig {
             initial_log: InitialLog::Open(Box::new(log)),
@@ -291,6 +296,7 @@ impl EmbeddedCluster {
                 notifier_variable(&name)
             ))
         };
+
         names
             .unwrap_or_default()
             .into_iter()
@@ -498,6 +504,7 @@ impl WorkerTransport for InProcessWorker {
                 }
             }
         }
+
         for stream in std::mem::take(&mut self.closed) {
             arrived.push((stream, StreamEvent::Closed));
             self.reopen(stream);

@@ -51,11 +51,13 @@ pub(crate) fn launch(
         }) => claim_generation(project, &submission.run, generation)?,
         _ => claim(project, &submission.run, submission.is_id_generated)?,
     };
+
     submission.run = live.run().clone();
     submission.is_id_generated = false;
     if !live.is_retry() && has_own_pipeline(project, &submission.context) {
         Stamp::Own.put_on(live.dir())?;
     }
+
     live.record_jobs(submission.context.jobs)?;
     live.record_terminal(terminal)?;
     if let Some(contents) = &submission.context.fresh_directory
@@ -65,6 +67,7 @@ pub(crate) fn launch(
         let _ = live.remove();
         return Err(error.with_detail("nothing was submitted"));
     }
+
     start(
         directory,
         live,
@@ -131,6 +134,7 @@ pub fn start(
         }
         Err(error) => return Err(error),
     };
+
     let runs = engine.runs();
     if let Err(error) = record_start(directory, &live, &runs, mode) {
         tracing::warn!(%error, "cannot record the pipeline of the run");
@@ -138,6 +142,7 @@ pub fn start(
     for warning in engine.notifier_warnings().iter() {
         directory.notices.warn(warning);
     }
+
     let service = Registration::open(directory, &live, runs);
     let code = code.and_then(|code| code.watch(directory, &live));
     let foreground = LocalRun {
@@ -196,6 +201,7 @@ fn record_start(
     if mode != OpenMode::Resume {
         return Ok(());
     }
+
     let record = runs.run_log(run)?.record;
     let project = directory.project.dir();
     if let Origin::Own(own) = Origin::of(&*directory.service(), project, &record)?
@@ -217,6 +223,7 @@ pub(crate) fn discard_unaccepted(live: LiveRun) -> Error {
     } else {
         (run.to_string(), format!("dagmar run FILE --run-id {run}"))
     };
+
     if let Err(error) = live.remove() {
         return error;
     }
@@ -304,6 +311,7 @@ impl ForegroundRun for LocalRun {
             });
         let undelivered = engine.flush_alerts();
         drop((service, engine));
+
         // Without an archive the live directory is the only copy, so it stays.
         let mut completion = archived.map_err(|error| not_archived(&live, error))?;
         completion
@@ -324,6 +332,7 @@ fn not_archived(live: &LiveRun, error: Error) -> Error {
             ))
             .with_help("do not move or delete .dagmar while runs are in progress");
     }
+
     error
         .with_detail(format!(
             "{run} has ended and no result is lost, but its archive could not be written"

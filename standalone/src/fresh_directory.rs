@@ -57,6 +57,7 @@ pub(crate) fn create(
         Unpacker::new(blobs, Existing::ReplaceAll)
             .unpack(&Tree::load_root(blobs, files)?, &root)?;
     }
+
     files::create_dir_all(root.join(nested).parent().unwrap_or(&root))?;
     fill(blobs, contents, &working_tree, &root.join(nested))?;
     for path in &contents.outside_links {
@@ -99,6 +100,7 @@ fn fill(
             return Err(Error::new(Code::FilesMissing, message));
         }
     }
+
     for path in &contents.credential_paths {
         copy_credentials(working_tree, &directory, Path::new(path))?;
     }
@@ -125,6 +127,7 @@ fn copy_credentials(working_tree: &Path, directory: &Path, path: &Path) -> Resul
             copied => copied.map_err(|error| Error::storage("copy", &from, &error)),
         };
     }
+
     // A link to a directory could lead in a circle.
     let entries = fs::read_dir(&from).into_iter().flatten().flatten();
     let mut entries = entries.filter(|it| !(it.path().is_symlink() && it.path().is_dir()));

@@ -142,6 +142,7 @@ impl<'a> HashOnlyFiles<'a> {
             for input in trace.inputs.iter() {
                 self.add_input(input);
             }
+
             if trace
                 .shared_inputs
                 .is_some_and(|shared| self.visited.insert(shared))
@@ -164,6 +165,7 @@ impl<'a> HashOnlyFiles<'a> {
         if path.iter().any(|name| name == ".git") {
             return;
         }
+
         let (hash, size) = match observed {
             Observation::State(FileState::File {
                 hash,
@@ -189,6 +191,7 @@ impl<'a> HashOnlyFiles<'a> {
             }
             _ => return,
         };
+
         self.files.insert(HashOnlyFile {
             size,
             path: path.to_owned(),
@@ -254,6 +257,7 @@ impl<'a> HashOnlyFiles<'a> {
             {
                 continue;
             }
+
             let opened = if self.is_private(path) || is_secret(&self.root.join(path)) {
                 Err(Omission::Private)
             } else if path.is_absolute() && !is_requested {
@@ -261,6 +265,7 @@ impl<'a> HashOnlyFiles<'a> {
             } else {
                 self.open(&file, remaining)
             };
+
             match opened {
                 Ok((opened, size)) => {
                     file.size = size;
@@ -307,6 +312,7 @@ impl<'a> HashOnlyFiles<'a> {
         if !is_verified && !self.may_read_working_tree {
             return Err(Omission::Foreign);
         }
+
         let original = || regular_file::open(&self.root.join(&wanted.path));
         let mut file = stored.map_or_else(original, Ok).map_err(to_omission)?;
         let size = file.metadata().map_err(to_omission)?.len();
@@ -378,6 +384,7 @@ mod tests {
         };
         let omissions = files.collect(20, |_| false, |_| false, take).unwrap();
         assert_eq!(Vec::from_iter(taken), ["a.csv", "asked"]);
+
         let expected = [
             "changed since the run: edited",
             "not found: gone",

@@ -71,6 +71,7 @@ impl LiveRun {
         if !create_live_dir(&dir)? {
             return Ok(None);
         }
+
         Stamp::Local.put_on(&dir)?;
         // The claim must survive a power loss as soon as a submission is acknowledged.
         files::sync(&project.live())?;
@@ -97,6 +98,7 @@ impl LiveRun {
         if is_archived || !create_live_dir(&dir)? {
             return Ok(None);
         }
+
         Stamp::Local.put_on(&dir)?;
         files::replace(&dir.join(GENERATION), generation.to_string().as_bytes())?;
         if let Some(target) = checkpoint_dir(&dir, run) {
@@ -185,6 +187,7 @@ impl LiveRun {
         {
             self.keep_spares(&state.join(CATALOG));
         }
+
         // Rename first, so that no other process finds a half-removed run. The process id avoids a
         // collision with leftovers of an earlier removal.
         let target = format!("{ENDED_PREFIX}{}.{}", self.run, std::process::id());
@@ -381,6 +384,7 @@ pub fn list(project: &Project) -> Result<Vec<ListedRun>, Error> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(Error::storage("read", &live, &error)),
     };
+
     let _claims = lock_claims(project, LockMode::Shared)?;
     let mut runs = Vec::new();
     for entry in entries.flatten() {
@@ -419,6 +423,7 @@ fn lock_claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error>
         (Err(_), LockMode::Shared) => return Ok(None),
         (Err(error), LockMode::Exclusive) => return Err(Error::storage("open", &path, &error)),
     };
+
     let locked = match mode {
         LockMode::Exclusive => file.lock(),
         LockMode::Shared => file.lock_shared(),
@@ -437,6 +442,7 @@ fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
         Err(TryLockError::WouldBlock) => return Ok(None),
         Err(TryLockError::Error(error)) => return Err(Error::storage("lock", &path, &error)),
     }
+
     discard_foreign_spares(project)?;
     let run = run.clone();
     let project = project.root().to_owned();

@@ -55,6 +55,7 @@ pub fn with_locations(
             .saturating_sub(*length)
             .min(location.length)
     };
+
     Box::new(entries.map(move |entry| {
         let mut entry = entry?;
         let nodes = match &mut entry {
@@ -62,12 +63,14 @@ pub fn with_locations(
             RunLogEntry::Repeated(repeated) => &mut repeated.nodes[..],
             RunLogEntry::Frame(_) => &mut [],
         };
+
         for attempt in nodes.iter_mut().flat_map(|node| &mut node.attempts) {
             if let Some(location) = attempt.log.filter(LogRange::is_truncated) {
                 let located = log_segments::locate(&directory, location.fence);
                 // Corrupt segments are reported when the output is read.
                 attempt.log = located.unwrap_or(Some(location));
             }
+
             let Some(location) = &mut attempt.log else {
                 continue;
             };

@@ -79,6 +79,7 @@ pub fn check_pools(project: &Project, graph: &graph::Graph) -> Result<(), Error>
     let Some(enclosing) = enclosing_step() else {
         return Ok(());
     };
+
     let holder = enclosing.trial.rsplit_once(':').map(|(step, _)| step);
     let is_held_by_enclosing = |pool: &PoolId| {
         let occupancy = pool_locks::occupancy(&project.mutexes(), pool);
@@ -87,6 +88,7 @@ pub fn check_pools(project: &Project, graph: &graph::Graph) -> Result<(), Error>
     let Some(pool) = required.into_iter().find(is_held_by_enclosing) else {
         return Ok(());
     };
+
     let key = pool.key();
     let step = enclosing.display_name();
     let message = format!(
@@ -108,6 +110,7 @@ pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
     if submission.context.is_mocked() || !waits.iter().any(is_child) {
         return Ok(());
     }
+
     let graph = submission.decode_graph()?;
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
         let is_enabled = |node| {
@@ -115,6 +118,7 @@ pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
                 .condition(number, node)
                 .is_none_or(|it| it.when.is_some())
         };
+
         let starts_child =
             |node| matches!(section.kind(node), NodeKind::Wait(it) if is_child(graph.wait(it)));
         if let Some(node) = section

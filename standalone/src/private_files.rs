@@ -37,6 +37,7 @@ pub fn check_owner(directory: &Path) -> Result<(), Error> {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(Error::storage("inspect", directory, &error)),
         };
+
         let own_uid = rustix::process::geteuid().as_raw();
         if metadata.uid() != own_uid && sudo_caller() != Some(metadata.uid()) {
             return Err(foreign_directory(directory, metadata.uid(), own_uid));
@@ -83,12 +84,14 @@ pub fn act_as_sudo_caller(directory: &Path) {
     if metadata.uid() != caller {
         return;
     }
+
     // SAFETY: the calls take only integers, and change only the filesystem identity of this thread
     // and its future children.
     unsafe {
         libc::setfsgid(metadata.gid());
         libc::setfsuid(caller);
     }
+
     // Restore the file capabilities that `setfsuid` has dropped.
     if let Ok(mut sets) = rustix::thread::capabilities(None) {
         sets.effective = sets.permitted;

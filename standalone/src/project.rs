@@ -135,6 +135,7 @@ impl Project {
                 .flatten()
                 .map(|entry| entry.path())
         };
+
         let logs = entries(self.live())
             .map(|run| LocalLogStore::watermark(&run.join(live_directory::LOG)));
         let generations = entries(self.history().runs_dir()).flat_map(entries);
@@ -160,12 +161,14 @@ impl Project {
         private_files::make_directory(self.state_dir())?;
         // Another user may have created it since the check.
         private_files::check_owner(self.state_dir())?;
+
         // The index comes first: it marks the directory as Dagmar's.
         let index = self.history().index_path();
         // Closing a descriptor of an existing index would release SQLite's locks on it.
         if !index.exists() {
             private_files::open(&index).map_err(|error| Error::storage("open", &index, &error))?;
         }
+
         private_files::make_directory(&self.live())?;
         private_files::make_directory(&self.history().runs_dir())?;
         let ignore = self.state_dir().join(".gitignore");

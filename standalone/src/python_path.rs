@@ -18,6 +18,7 @@ pub(crate) fn redirected(working_tree: &Path, directory: &Path) -> Option<OsStri
             .filter(|_| path.is_absolute())?;
         Some(directory.join(relative).components().collect::<PathBuf>()).filter(|it| it.is_dir())
     };
+
     let inherited = paths_in(VARIABLE);
     let mut paths: Vec<PathBuf> = inherited
         .iter()

@@ -57,6 +57,7 @@ impl RecordedCode {
             let graph = submission.graph.clone();
             return Ok(Some(RecordedCode { context, graph }));
         }
+
         let run_log = interrupted::open(live.dir()).and_then(|runs| runs.run_log(live.run()));
         let Ok(RunLog { record, graph, .. }) = run_log else {
             return Ok(None);
@@ -96,6 +97,7 @@ impl RecordedCode {
         let checker = Arc::new(Mutex::new(Some(checker)));
         let (stop, stopped) = bounded::<()>(0);
         let shared = checker.clone();
+
         // A file's ctime shows that it has changed, but not when it first did. Only an earlier check
         // can vouch for the attempts that had ended by then.
         let poll = move || {
@@ -114,6 +116,7 @@ impl RecordedCode {
                 pause = usual.max(check_started.elapsed() * PAUSE_FACTOR);
             }
         };
+
         // Without the thread, a change counts against all attempts.
         let _ = spawn_thread("code-watch", poll);
         Some(CodeWatch {
@@ -279,6 +282,7 @@ impl Checker {
             Some(Some(changes)) => format!("{changes} changed during the run"),
             None => "the snapshot cannot be read".to_owned(),
         };
+
         let mut identity = CodeIdentity {
             since: self.verified_at,
             is_change: true,
@@ -338,6 +342,7 @@ pub fn apply(live: &Path, context: &mut RunContext) -> Result<(), Error> {
         }
         return Ok(());
     };
+
     context.in_place_snapshot = saved.in_place_snapshot;
     context.snapshot_time = saved.snapshot_time;
     context.snapshot_gaps = saved.snapshot_gaps;
@@ -365,6 +370,7 @@ mod tests {
             apply(live.path(), &mut context).map(|()| context).unwrap()
         };
         assert_eq!(applied(), logged);
+
         let resumed = RunContext {
             in_place_snapshot: Some(Digest::of(b"x")),
             ..logged.clone()

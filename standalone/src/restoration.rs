@@ -68,6 +68,7 @@ impl KeptFiles {
         if writes.is_empty() {
             return Ok(KeptFiles::default());
         }
+
         let store = BlobStore::open(&project.catalog())?;
         let live = LiveFiles {
             project: project.root(),
@@ -97,6 +98,7 @@ impl KeptFiles {
                 WriteOrigin::Traced { .. } => path.is_in_project(),
                 WriteOrigin::Update => false,
             };
+
             if !is_restored {
                 continue;
             }
@@ -106,6 +108,7 @@ impl KeptFiles {
             {
                 continue;
             }
+
             match &write.origin {
                 WriteOrigin::Put { directory, entry } => {
                     let entries = kept.artifacts.entry(project.root().join(directory));
@@ -125,6 +128,7 @@ impl KeptFiles {
                 WriteOrigin::Update => {}
             }
         }
+
         kept.unsaved = overwriting.unsaved;
         let restoration =
             Restoration::plan((&traced, &Tree::new(stored)?), &live, None, &|_, _| true);
@@ -153,6 +157,7 @@ impl KeptFiles {
             }
             paths.dedup();
         }
+
         paths
             .into_iter()
             .map(|(base, path)| (base, path.to_string_lossy().into_owned()))
@@ -235,6 +240,7 @@ impl Overwriting<'_> {
         if write.is_restorable() && self.is_stored_output(current)? {
             return Ok(true);
         }
+
         match self.writer_at(modified_at(&metadata))? {
             // A later step has changed the file without storing it.
             Writer::Kept => Ok(false),
@@ -277,6 +283,7 @@ impl Overwriting<'_> {
                 .runs;
             self.unsearched = Some(runs.into_iter().rev().map(|run| run.run_id).collect());
         }
+
         while !self.outputs.contains(&hash) && hash != Digest::of(b"") {
             let Some(run) = self.unsearched.as_mut().and_then(Vec::pop) else {
                 return Ok(false);

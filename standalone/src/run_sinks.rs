@@ -61,6 +61,7 @@ fn with_run(
     let Some(archive) = Archive::newest(&project.history(), run)? else {
         return Ok(());
     };
+
     // Opened on first use, because most runs have no sink.
     let catalog = project.catalog();
     let store = OnceLock::new();
@@ -92,6 +93,7 @@ fn store_run_logs(project: &Project, run: &EndedRun<'_>) -> Result<(), Error> {
             .map_err(|error| Error::storage("write", &undelivered, &error))?;
         return Err(error.with_detail("delivery is retried when the next run reaches this store"));
     }
+
     for entry in fs::read_dir(&undelivered).into_iter().flatten().flatten() {
         let Ok(earlier) = check_run_id(&entry.file_name().to_string_lossy()) else {
             continue;

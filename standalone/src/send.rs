@@ -64,16 +64,19 @@ impl Transfer<'_> {
                 })?
             }
         };
+
         let (submission, plan) = self.upload(&archive)?;
         if let Some(changed) = pipeline_files::changed_file(project.root(), own) {
             notices.info(format!(
                 "{changed}; {run} continues with the submitted version"
             ));
         }
+
         let generation = archive.manifest.record.generation + 1;
         let reuse = Some(ResultReuse::Transferred(plan::transferred(
             &plan, generation,
         )?));
+
         // Record this first, because the run may start on the cluster even if no response arrives.
         sent_marker::record(project, run, generation, self.cluster_name)?;
         let started = self.cluster.submit(SubmitRequest {
@@ -83,6 +86,7 @@ impl Transfer<'_> {
         if started.is_err() && self.check_name(&archive).is_ok() {
             sent_marker::clear(project, run)?;
         }
+
         let plan = v1::RunPlan {
             generation,
             reused_count: plan.reused_count(),
@@ -111,6 +115,7 @@ impl Transfer<'_> {
             Submission::from_record(record.clone(), archive.graph()?, new_request_id()?);
         let Submission { graph, context, .. } = &mut submission;
         let snapshot = code_snapshot::record(self.cluster, project.dir(), graph, context, notices)?;
+
         // The attempts so far keep their snapshots and commits.
         code_snapshots::inherit(context, record);
 
@@ -158,6 +163,7 @@ impl Transfer<'_> {
             return Err(Error::new(Code::StillRunning, message)
                 .with_help(format!("dagmar logs -f {run} --on {cluster}")));
         }
+
         let identity = |other: &RunRecord| (other.generation, other.submitted_at, other.graph);
         let earlier = archive.earlier_generations()?;
         let mut generations = earlier
@@ -167,6 +173,7 @@ impl Transfer<'_> {
         if generations.any(|local| identity(local) == identity(&remote)) {
             return Ok(());
         }
+
         Err(Error::new(
             Code::RunIdTaken,
             format!("a different run named {run} already exists on {cluster}"),
@@ -196,6 +203,7 @@ fn checkpoints(
             .filter(|(_, listing)| store.contains(*listing))
             .collect());
     }
+
     // In place, all items of a map share their directories.
     let mut listings = BTreeMap::new();
     let mut checkpoints = Vec::new();

@@ -68,6 +68,7 @@ impl StepShell {
         if is_in_place {
             task.catalog.get.clear();
         }
+
         let graph = graph::encode(&step.graph).into();
         let recorded = Submission::from_record(record, graph, new_request_id()?);
         let mut submission = Submission {
@@ -89,6 +90,7 @@ impl StepShell {
                 "dagmar shell --in-place {step}    starts the shell in this directory"
             )));
         }
+
         remove_destinations(context);
         context.clear_code();
         context.code_snapshot = snapshot.filter(|_| !is_in_place);
@@ -110,6 +112,7 @@ impl StepShell {
         if let Some(snapshot) = self.submission.context.code_snapshot {
             self.prepare_snapshot(directory, snapshot)?;
         }
+
         let live = foreground::claim(&directory.project, &run_names::generate(), true)?;
         if source
             .local_worker()
@@ -117,6 +120,7 @@ impl StepShell {
         {
             Stamp::Own.put_on(live.dir())?;
         }
+
         directory.notices.info(format!(
             "type `{STEP_COMMAND}` to run the step's command, or `exit` to leave"
         ));
@@ -185,6 +189,7 @@ fn spawn_shell(live: &LiveRun, notices: Notices) -> Result<PathBuf, Error> {
         // If the directory is gone, nobody waits for this.
         let _ = fs::write(shared.join("end"), "");
     };
+
     std::thread::Builder::new()
         .name("shell".to_owned())
         .spawn(wait)
@@ -203,6 +208,7 @@ fn run_shell(dir: &Path) -> io::Result<()> {
         .map(|word| String::from_utf8_lossy(word).into_owned())
         .collect();
     let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
+
     // For a step in a container, the shell runs in the container too.
     let (shell, argv) = container::shell_command(&argv, dir).unwrap_or((vec![shell], argv));
     let argv: Vec<_> = argv.iter().map(|word| shell_quote(word)).collect();

@@ -30,6 +30,7 @@ pub fn listen() -> Receiver<()> {
             let (Ok(mut interrupt), Ok(mut terminate)) = handlers else {
                 return;
             };
+
             // With a handler, a write beyond `ulimit -f` is an error and does not end the process.
             let _too_large = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()));
             drop(ready);
@@ -54,6 +55,7 @@ pub fn listen() -> Receiver<()> {
             }
         });
     };
+
     if std::thread::Builder::new()
         .name("signals".to_owned())
         .spawn(listen)

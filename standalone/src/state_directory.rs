@@ -29,9 +29,11 @@ pub fn check(project: &Project) -> Result<(), Error> {
                 )),
         );
     }
+
     if !state.is_symlink() {
         return files::refuse_links(state, is_searched);
     }
+
     // Users may keep the whole directory on another disk.
     if !is_empty(state) && !has_state_layout(project) {
         let message =
@@ -43,6 +45,7 @@ pub fn check(project: &Project) -> Result<(), Error> {
                 "ln -sfn EMPTY_DIRECTORY {name}    keeps runs on another disk"
             )));
     }
+
     let target = state
         .canonicalize()
         .map_err(|error| Error::storage("open", state, &error))?;

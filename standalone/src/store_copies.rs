@@ -34,6 +34,7 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
             .map(|destination| Destination::parse(destination, project.root()))
             .transpose()
     };
+
     let logs = destination(&context.run_log_store)?;
     let catalog = destination(&context.catalog)?;
     if let Some(destination) = logs {
@@ -43,6 +44,7 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
             // Never committed: the file only exists for the upload.
             Destination::Bucket(_) => project.state_dir().join(&name),
         };
+
         create_private_dir(path.parent().unwrap_or(project.root()))?;
         let to_error = |error| Error::storage("write", &path, &error);
         let file = AtomicFile::create(&path).map_err(to_error)?;
@@ -54,6 +56,7 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
             }
         }
     }
+
     catalog.map_or(Ok(()), |destination| {
         copy_files(project, archive, ended, &destination)
     })
@@ -86,6 +89,7 @@ fn copy_files(
         Ok(())
     })?;
     let run = &ended.record.run_id;
+
     // An artifact takes precedence over a log with the same name.
     logs.retain(|(name, _)| files.below(Path::new(name)).is_empty());
     match destination {

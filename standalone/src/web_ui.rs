@@ -61,10 +61,12 @@ impl UiServer {
                 .with_detail(describe_io_error(&error))
                 .with_help("dagmar ui    without --port, uses a free port")
         };
+
         let listener = runtime
             .block_on(TcpListener::bind(address))
             .map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
+
         // Otherwise each small write waits for the previous one to be acknowledged.
         let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
         runtime.spawn(async move { axum::serve(listener, routes).await });
@@ -205,6 +207,7 @@ fn check_access(
             .map(|it| Namespace::parse(&String::from_utf8_lossy(it.as_bytes())))
             .transpose();
     }
+
     let error = if is_authenticated {
         Error::new(
             Code::Forbidden,

@@ -110,6 +110,7 @@ impl WorkingTree for StandaloneBackend {
         if paths.is_empty() {
             return Ok(());
         }
+
         let paths = paths
             .iter()
             .map(|(directory, path)| (*directory, path.as_str()));
@@ -118,6 +119,7 @@ impl WorkingTree for StandaloneBackend {
             self.notices
                 .info(format!("{run}  waits for {step}, which holds `{pattern}`"));
         })?;
+
         // The files may have changed during the wait.
         let files = self.kept_files(archive, submission, plan, written, UnknownFile::Save)?;
         files.restore(&self.project, &self.notices)?;

@@ -145,6 +145,7 @@ impl Cluster {
                 section.edge(NodeNo(number - 1), EdgeKind::Next, node);
             }
         }
+
         let started_at = Instant::now();
         let run = self.submit(function, section).await?;
         let submitted = started_at.elapsed();
@@ -251,6 +252,7 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
             section.edge(NodeNo(parent), EdgeKind::Needs, node);
         }
     }
+
     let before: Vec<u64> = cluster
         .coordinators
         .iter()
@@ -269,6 +271,7 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
     while std::fs::remove_file(&marker).is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+
     println!(
         "submitted in {submitted:.2} s, runs after {:.2} s",
         started_at.elapsed().as_secs_f64()
@@ -277,6 +280,7 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
         let bytes = resident_kb(*pid).saturating_sub(before) * 1024 / u64::from(count);
         println!("{bytes} bytes a step in coordinator {pid}");
     }
+
     let mut service = RunServiceClient::new(cluster.connect().await?);
     let request_id = clock::boot_us().to_be_bytes().repeat(2);
     let run_id = run;
@@ -300,6 +304,7 @@ async fn idle(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
             .await?
             .into_inner())
     };
+
     let coordinator = cluster.coordinators[0];
     let before = resident_kb(coordinator);
     let expected = status().await?.ready_worker_count + count;
@@ -311,6 +316,7 @@ async fn idle(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
             }
         });
     }
+
     while status().await?.ready_worker_count < expected {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -367,6 +373,7 @@ async fn run_worker(connection: Connection, number: u32) -> Result<(), String> {
                     .map_err(|error| error.to_string())?;
             }
         }
+
         let sleep_micros = agent
             .next_wakeup()
             .unwrap_or(BootTime(u64::MAX))

@@ -31,6 +31,7 @@ fn fuzz(target: &Target) {
             eprintln!("{}, {name}: b\"{escaped}\"", target.name);
             resume_unwind(panic);
         }
+
         let message = format!(
             "{}, {name}: {largest} bytes at once for b\"{escaped}\"",
             target.name

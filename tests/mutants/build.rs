@@ -32,6 +32,7 @@ impl TestBinary {
         } else {
             Path::new(relative.iter().next().unwrap_or_default()).file_stem()
         };
+
         let name = first.unwrap_or_default().to_string_lossy().into_owned();
         let target = Some(name).filter(|name| name != "src");
         Ok(TestBinary {
@@ -69,12 +70,14 @@ pub fn build(
         .map(|mutant| TestBinary::for_test(tree, &mutant.test));
     let binaries: BTreeSet<TestBinary> = binaries.collect::<Result<_, _>>()?;
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
+
     // As JSON, which hides warnings about the redundant parentheses of instrumented code.
     cargo.args(["test", "--locked", "--no-run", "--message-format=json"]);
     cargo.args([
         "--config",
         concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/optimized.toml"),
     ]);
+
     // Dependencies are built already; newer versions of cargo reuse them.
     cargo
         .env("CARGO_TARGET_DIR", target)
@@ -88,6 +91,7 @@ pub fn build(
             cargo.args(["--test", name]);
         }
     }
+
     if binaries.iter().any(|binary| binary.target.is_none()) {
         cargo.arg("--lib");
     }
@@ -116,6 +120,7 @@ pub fn build(
             tree.display()
         ));
     }
+
     let artifacts = messages
         .iter()
         .filter(|message| message["executable"].is_string());

@@ -38,6 +38,7 @@ pub fn instrument(root: &Path, copy: &Path, mutants: &[Mutant]) -> Result<(), St
             }
         }
     }
+
     if !errors.is_empty() {
         return Err(errors.join("\n"));
     }
@@ -50,6 +51,7 @@ fn copy_tree(from: &Path, to: &Path, edits: &BTreeMap<&str, Edits>) -> std::io::
         let is_output = || name == "target" || entry.path().join("CACHEDIR.TAG").exists();
         entry.depth() == 0 || !entry.file_type().is_dir() || !(name.starts_with('.') || is_output())
     };
+
     for entry in WalkDir::new(from).into_iter().filter_entry(is_source) {
         let entry = entry?;
         let path = entry
@@ -72,6 +74,7 @@ fn copy_tree(from: &Path, to: &Path, edits: &BTreeMap<&str, Edits>) -> std::io::
             write_if_changed(&to.join(&*path), &bytes)?;
         }
     }
+
     // The file of a module that has since become a directory would no longer compile.
     for entry in WalkDir::new(to).into_iter().filter_entry(is_source) {
         let entry = entry?;
@@ -103,6 +106,7 @@ fn insert_switches(text: &str, edits: &Edits) -> String {
         } else {
             ("(", ")")
         };
+
         let condition = IS_ENABLED.replace("NUMBER", &number.to_string());
         let prefix = format!("{open}if {condition} {{ {wrong} }} else {{ ");
         let length = range.len() as isize;
@@ -112,6 +116,7 @@ fn insert_switches(text: &str, edits: &Edits) -> String {
             format!(" }}{close}"),
         ));
     }
+
     insertions.sort();
     let mut out = String::with_capacity(text.len());
     let mut copied = 0;

@@ -51,6 +51,7 @@ fn run(root: &Path, target: &Path, names: &[String]) -> Result<usize, String> {
             "unknown mutant {unknown}; see tests/mutants/*.toml"
         ));
     }
+
     mutants.retain(|mutant| names.is_empty() || names.contains(&mutant.name));
     let binaries = build::build(&copy, (&build_dir, target), &mutants)?;
     let results = runner::run_mutants(&copy, &binaries, &mutants)?;

@@ -36,6 +36,7 @@ pub fn run_mutants(
         .iter()
         .map(|mutant| Test::find(tree, binaries, &mutant.test));
     let tests: Vec<Test> = tests.collect::<Result<_, _>>()?;
+
     // A test that fails anyway would kill every mutant.
     let distinct: BTreeSet<&Test> = tests.iter().collect();
     let distinct: Vec<&Test> = distinct.into_iter().collect();
@@ -46,6 +47,7 @@ pub fn run_mutants(
             return Err(format!("{} fails without a mutant:\n{message}", test.name));
         }
     }
+
     let results = parallel_map(tests.len(), |index| tests[index].run(Some(&mutants[index])));
     let verdict = |(output, duration): (Output, Duration)| {
         if output.status.success() {
@@ -94,6 +96,7 @@ impl Test {
                 found.len()
             ));
         };
+
         Ok(Test {
             binary,
             dir: tree.join(key.package),
@@ -120,6 +123,7 @@ impl Test {
             command.env("DAGMAR_MUTANT", mutant.number.to_string());
             command.env("DAGMAR_FIRST_SEED", mutant.seed.to_string());
         }
+
         let started_at = Instant::now();
         let output = command
             .output()

@@ -55,6 +55,7 @@ pub fn read(dir: &Path) -> Result<Vec<Mutant>, String> {
         let table: Table = toml::from_str(&text).map_err(|error| describe(&error))?;
         mutants.extend(table.mutant);
     }
+
     for (number, mutant) in mutants.iter_mut().enumerate() {
         mutant.number = number;
     }
@@ -72,6 +73,7 @@ impl Edit {
                 .filter(|character| !character.is_whitespace())
                 .count()
         };
+
         let pattern: Vec<char> = [before, marked, after]
             .iter()
             .flat_map(|part| part.chars())
@@ -92,6 +94,7 @@ impl Edit {
                 self.right, self.file
             ));
         };
+
         let first = start + length(before);
         let (end, last) = code[first + length(marked) - 1];
         Ok(code[first].0..end + last.len_utf8())

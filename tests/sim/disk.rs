@@ -217,6 +217,7 @@ impl Disk {
         if self.saving.as_ref().is_some_and(|saving| saving.due <= now) {
             return self.step_saving(now, random);
         }
+
         if self
             .receiving
             .as_ref()
@@ -265,6 +266,7 @@ impl Disk {
             self.commit_snapshot(file);
             return Some(DiskEvent::Reached(DiskCrashPoint::Untruncated));
         }
+
         let SnapshotFile { meta, chunks } = self.saving.take()?.file;
         let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         Some(DiskEvent::Saved(meta, bytes))
@@ -322,6 +324,7 @@ impl Disk {
         {
             self.apply(&operation);
         }
+
         self.queue.clear();
         self.stage = WriteStage::Started;
         self.saving = None;
@@ -346,6 +349,7 @@ impl Disk {
             newest.is_some() || is_initial,
             "the base snapshot of the log is missing"
         );
+
         let base = newest.map_or(&log.base, |file| &file.meta).clone();
         let found = log.entries.len();
         let last = log.entries.back().map_or(log.base.index, |last| last.index);
@@ -431,6 +435,7 @@ impl Log {
             {
                 self.entries.pop_back();
             }
+
             let is_contiguous = self
                 .entries
                 .back()

@@ -125,6 +125,7 @@ impl Executor {
             "fence {} is started twice",
             start.fence
         );
+
         let has_time = self
             .deadline
             .is_some_and(|at| now + Span::from_secs(1) <= at);
@@ -229,6 +230,7 @@ impl Executor {
                 process.ends_at = process.ends_at.min(ends_at);
             }
         }
+
         self.orphans.retain(|process| process.ends_at > now);
         let is_due = |process: &Process| process.ends_at <= now;
         let ended: Vec<Fence> = self
@@ -251,6 +253,7 @@ impl Executor {
                 });
             }
         }
+
         for fence in ended {
             let Some(process) = self.processes.remove(&fence) else {
                 continue;
@@ -268,11 +271,13 @@ impl Executor {
             self.at_most_once_starts
                 .push(((process.run, process.path, process.attempt), fence));
         }
+
         let is_own_kill = process.stopped == Some(StopCause::NotLeased);
         if process.is_overdue || is_own_kill && random.chance(1, 2) {
             self.events.push(AgentInput::ProcessStopped { fence });
             return;
         }
+
         let ending = match process.stopped {
             None if random.chance(1, 8) => TrialStatus::Failed(ExitReason::Code(1)),
             None => TrialStatus::Succeeded,
@@ -282,6 +287,7 @@ impl Executor {
                 TrialStatus::Succeeded,
             ]),
         };
+
         let mut outcome = outcome(fence, ending, process.started_at.unwrap_or(now));
         outcome.outputs = self.draw_outputs(random);
         if process.stopped.is_none()
@@ -408,6 +414,7 @@ impl Executor {
                 }
                 (None, None) => RecoveredState::Gone { started: true },
             };
+
             let run = record.run;
             let path = record.path.clone();
             let cpu_millis = record.cpu_millis;

@@ -53,6 +53,7 @@ impl LeaderChecker {
             self.open.contains(&stream),
             "stream {stream} belongs to an earlier term"
         );
+
         match event {
             StreamEvent::Message(Sequenced {
                 message: FromWorker::Hello(hello),
@@ -111,6 +112,7 @@ impl LeaderChecker {
                     confirmed >= round,
                     "a hello is answered before its quorum round"
                 );
+
                 let is_pending = self.pending.contains_key(&worker);
                 assert!(
                     !is_pending,
@@ -128,6 +130,7 @@ impl LeaderChecker {
                     confirmed >= round,
                     "a heartbeat is answered before its quorum round"
                 );
+
                 let Some((worker, session)) = self.sessions.get(&stream) else {
                     panic!("stream {stream} has no session and is acknowledged");
                 };
@@ -139,6 +142,7 @@ impl LeaderChecker {
                     Some(*session),
                     "acknowledged on a session that is not ready"
                 );
+
                 let ends_readiness = self
                     .pending
                     .get(worker)
@@ -171,6 +175,7 @@ impl LeaderChecker {
         else {
             return;
         };
+
         let Some((worker, session)) = self.sessions.get(&stream) else {
             return;
         };
@@ -213,6 +218,7 @@ impl ReadinessChecker {
                 _ => continue,
             };
         }
+
         for effect in effects {
             if let Effect::Start { worker, .. } = effect {
                 let id = state.worker_id(*worker);
@@ -229,6 +235,7 @@ impl ReadinessChecker {
                 );
             }
         }
+
         for command in &batch.commands {
             let Command::WorkerSuspended { worker, session } = command else {
                 continue;

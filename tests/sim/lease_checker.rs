@@ -58,6 +58,7 @@ impl LeaseChecker {
             !self.succeeded.contains(&step),
             "{step:?} succeeded and is started again"
         );
+
         let attempt = (name.run, name.path.clone(), name.attempt);
         let previous = self.attempts.insert(start.fence, attempt.clone());
         assert!(
@@ -74,6 +75,7 @@ impl LeaseChecker {
         let grants = self.grants.entry(attempt.clone()).or_default();
         *grants += 1;
         assert!(*grants < GRANTS_MAX, "{attempt:?} is granted endlessly");
+
         let may_end_otherwise =
             start.task.guarantees.at_most_once || *grants >= u32::from(CRASH_LIMIT);
         if may_end_otherwise || self.stopped.contains(&name.run_id) {
@@ -93,6 +95,7 @@ impl LeaseChecker {
             "{} shares an isolated trial",
             worker.name
         );
+
         let mut used: BTreeMap<&str, u64> = BTreeMap::new();
         for (start, _) in leases {
             assert!(
@@ -104,6 +107,7 @@ impl LeaseChecker {
                 *used.entry(name).or_default() += amount;
             }
         }
+
         for (name, amount) in used {
             let capacity = amount_of(worker.resources, name);
             assert!(
@@ -164,6 +168,7 @@ impl LeaseChecker {
             let (Command::RetryStep(retry), Reply::Done) = pair else {
                 continue;
             };
+
             let run = self
                 .run_ids
                 .iter()
@@ -172,6 +177,7 @@ impl LeaseChecker {
             let Some(run) = run.filter(|_| self.retries.insert(retry.request)) else {
                 continue;
             };
+
             if self.succeeded.contains(&(run, retry.path.as_str().into())) {
                 let outermost = retry.path.split('.').next();
                 self.succeeded
@@ -209,6 +215,7 @@ impl LeaseChecker {
                 _ => {}
             }
         }
+
         for command in &entry.batch.commands {
             let (worker, outcomes) = match command {
                 Command::Outcomes { worker, outcomes } => (worker, outcomes),
@@ -241,6 +248,7 @@ impl LeaseChecker {
             !own_kills.contains(&outcome.status),
             "a kill by the worker is recorded for fence {fence}"
         );
+
         let Some(attempt) = self.attempts.get(&fence) else {
             panic!("fence {fence} has an outcome and was never sent");
         };
@@ -248,6 +256,7 @@ impl LeaseChecker {
             assert_eq!(previous, outcome, "{attempt:?} has two outcomes");
             return;
         }
+
         self.outcomes += 1;
         if outcome.status == TrialStatus::Succeeded {
             self.succeeded.insert((attempt.0, attempt.1.clone()));

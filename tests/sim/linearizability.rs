@@ -151,6 +151,7 @@ fn is_linearizable(operations: &mut [Operation]) -> bool {
             // All remaining requests have no answer, and need not have happened.
             return true;
         }
+
         for index in remaining().take_while(|index| operations[*index].invoked_at < first) {
             let Some(after) = run.step(operations[index].result) else {
                 continue;
@@ -363,6 +364,7 @@ mod tests {
             );
             linearizable += u32::from(expected);
         }
+
         assert!(
             (400..3_600).contains(&linearizable),
             "{linearizable} of 4,000 are linearizable"

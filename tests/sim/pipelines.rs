@@ -47,10 +47,12 @@ fn draw_graph(random: &mut Random) -> Graph {
     if random.chance(1, 6) {
         graph.time_limit = Some(Span::from_secs(random.pick(&[2, 20, 200])));
     }
+
     for (number, task) in (0..).zip(&mut graph.tasks) {
         if random.chance(1, 3) {
             task.function = Function::Noop;
         }
+
         // Derived from the text, so that existing seeds keep their histories.
         let gpus = Fence(text.len() as u64 * 31 + number).hash() % 12;
         if (1..=2).contains(&gpus) {
@@ -67,6 +69,7 @@ fn draw_graph(random: &mut Random) -> Graph {
             task.function = Function::Process(TaskCommand::Python(function));
         }
     }
+
     let graph = graph.finish();
     assert_eq!(graph.verify(), Ok(()), "{text}");
     graph
@@ -89,11 +92,13 @@ fn write_section(text: &mut String, indent: usize, depth: usize, random: &mut Ra
                 needs.retain(|_| random.chance(1, 3));
                 write_line(text, indent + 4, &format!("needs: [{}]", needs.join(", ")));
             }
+
             let end = random.pick(&["success", "success", "fail"]);
             let next = following.first().map_or(end, String::as_str);
             if !following.is_empty() || random.chance(1, 3) {
                 write_line(text, indent + 4, &format!("next: {next}"));
             }
+
             let handler = following.get(1).map_or("success", String::as_str);
             if handler != next && random.chance(1, 3) {
                 write_line(text, indent + 4, &format!("on_failure: {handler}"));
@@ -102,6 +107,7 @@ fn write_section(text: &mut String, indent: usize, depth: usize, random: &mut Ra
         }
         earlier.extend(names);
     }
+
     for condition in ["always()", "failure()"] {
         if random.chance(1, 12) {
             write_line(text, indent + 2, &format!("at {condition}:"));
@@ -126,6 +132,7 @@ fn write_step(text: &mut String, indent: usize, depth: usize, random: &mut Rando
         } else {
             write_line(text, indent, &format!("iterate_on: {list}"));
         }
+
         if random.chance(1, 3) {
             let option = random.pick(&["batch: 2", "allow_failures: 1", "allow_failures: all"]);
             write_line(text, indent, option);
@@ -162,12 +169,14 @@ fn write_composite(text: &mut String, indent: usize, depth: usize, random: &mut 
     if random.chance(1, 3) {
         write_line(text, indent, "fail_fast: true");
     }
+
     if kind == "loop" {
         write_line(text, indent, "max_iterations: 3");
         write_line(text, indent, "break_on: out0");
         write_line(text, indent, "branch:");
         return write_section(text, indent + 2, depth + 1, random);
     }
+
     if kind == "conditional" {
         write_line(
             text,
@@ -175,6 +184,7 @@ fn write_composite(text: &mut String, indent: usize, depth: usize, random: &mut 
             &format!("parameter: {}", random.pick(&["flag", "absent"])),
         );
     }
+
     write_line(text, indent, "branches:");
     for name in ["true", "other"] {
         write_line(text, indent + 2, &format!("{name}:"));
@@ -193,6 +203,7 @@ fn write_task(text: &mut String, indent: usize, random: &mut Random) {
             &format!("retry: {{max_attempts: {attempts}{backoff}}}"),
         );
     }
+
     if random.chance(1, 6) {
         write_line(text, indent, &format!("timeout: {}s", 1 + random.below(4)));
     }

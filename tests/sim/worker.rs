@@ -205,6 +205,7 @@ impl Worker {
                 unhealthy_reason: fault,
             });
         }
+
         let mut outputs = Vec::new();
         agent.turn(
             Now {

@@ -74,6 +74,7 @@ fn the_go_example_builds_a_graph_and_submits_it() {
     let response: Json = serde_json::from_str(&response).expect("the answer is JSON");
     let run = response["runId"].as_str().expect("the run has a name");
     assert_eq!(cluster.dagmar(&["wait", run]).code, Some(0));
+
     let logs = |step| cluster.dagmar(&["logs", &format!("{run}/{step}")]).out;
     assert_eq!(
         ["oslo", "rome", "report"].map(logs).concat(),
@@ -102,6 +103,7 @@ fn the_documented_webhook_starts_one_run() {
         "name: report\nparameters: {region: {type: string}}\nsteps: {a: {command: echo $region}}",
     );
     assert_eq!(cluster.dagmar(&["deploy"]).code, Some(0));
+
     let call = || {
         let mut command = Command::new("sh");
         command.args(["-c", &crate::support::docs::block("webhook-curl")]);
@@ -110,6 +112,7 @@ fn the_documented_webhook_starts_one_run() {
         serde_json::from_str::<Json>(&stdout_of(&command.output().expect("sh starts")))
             .expect("JSON")
     };
+
     let first = call();
     let second = call();
     assert!(

@@ -57,6 +57,7 @@ fn a_step_runs_in_an_image_file() {
         "{run:?}"
     );
     assert_eq!(log("r/outside"), "text\ntwo 4\n");
+
     let steps = project.run_log("r").expect("the run has a log")["steps"].take();
     assert_eq!(steps["fails"]["attempts"][0]["message"], "exit 3");
     let image = steps["inside"]["code_identities"][1]["code_identifier"].as_str();
@@ -96,6 +97,7 @@ fn a_cached_step_runs_again_in_a_rebuilt_image() {
         let record = project.run_log(run).expect("the run has a log");
         record["steps"]["a"]["attempts"][0]["usage"].is_null()
     };
+
     build_image(&images);
     assert_eq!([is_hit("first"), is_hit("second")], [false, true]);
     build_image(&images);
@@ -120,6 +122,7 @@ steps:
     build_image(&cluster.project);
     let run = cluster.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
+
     let attempts = attempts(&cluster, "r");
     assert_eq!(attempts[0]["message"], "killed: out of memory");
     assert!(

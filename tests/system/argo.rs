@@ -24,6 +24,7 @@ fn the_tutorial_runs_on_argo() {
             .expect("it exists");
         (format!("bucket/{key}"), found.1.clone())
     };
+
     let secrets = Values::from([
         secret("url", "AWS_ENDPOINT_URL"),
         secret("user", "AWS_ACCESS_KEY_ID"),
@@ -48,12 +49,14 @@ fn the_tutorial_runs_on_argo() {
                     .map(|cities| ("cities", cities))
                     .into_iter()
                     .collect();
+
                 // The names that the page shows.
                 let run = ["weather-x7k2p", "weather-b9w4d"][phases.len()];
                 let mut controller =
                     FakeArgoController::submit(project, "workflow.yaml", run, &parameters);
                 controller.secrets = secrets.clone();
                 phases.push(controller.run());
+
                 // The next workflow has pods of the same names.
                 for pod in 0..controller.pods.len() {
                     let pod = project.path(&format!("pod-{pod}"));

@@ -29,11 +29,13 @@ fn secrets_are_read_from_aws_secrets_manager() {
         .expect("Python runs");
     assert!(created.status.success(), "{created:?}");
     assert_secret_is_passed(&project, &variables);
+
     let single_secret = "{type: aws-secrets-manager, location: all, region: eu-west-1}";
     assert_secret_is_passed(
         &TestProject::with(&pipeline_with_secret(single_secret, "KEY")),
         &variables,
     );
+
     let project = TestProject::with(&pipeline_with_secret(source, "GONE"));
     let mut run = project.command(&["run"]);
     let run = RunningCommand::start({

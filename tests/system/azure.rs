@@ -30,6 +30,7 @@ fn a_large_artifact_travels_through_a_container() {
     let output = cluster.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(cluster.dagmar(&["logs", "r/check"]).out, "large: OK\n0\n");
+
     let is_large = |name: &String| cluster.project.read_bytes("c/blobs", name).len() == 20_000_000;
     let blobs = cluster.project.list("c/blobs");
     let mut blobs = blobs.iter().filter(|name| name.len() == 64);

@@ -117,6 +117,7 @@ fn a_new_object_in_a_bucket_starts_its_partition() {
     let cluster = Cluster::with_settings(project, settings);
     bucket.put("in/2025-01-01/_SUCCESS", "");
     assert_eq!(cluster.dagmar(&["deploy"]).code, Some(0));
+
     bucket.put("in/2025-01-02/part-0", "1");
     bucket.put("in/2025-01-03/_SUCCESS", "");
     let runs = wait_until("a run has succeeded", || {

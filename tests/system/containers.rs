@@ -63,6 +63,7 @@ impl Engine {
         ] {
             command.arg(option).arg(project.path(name));
         }
+
         command.args([
             "--bridge=none",
             "--iptables=false",
@@ -140,12 +141,14 @@ fn a_step_runs_in_the_container_that_it_names() {
     let project = TestProject::with(STEPS);
     let run = engine.dagmar(&project, &["run", "--run-id", "r"]).wait();
     assert_eq!(run.code, Some(1), "{}", run.err);
+
     let output = |step: &str| project.dagmar(&["logs", &format!("r/{step}")]).out;
     assert_eq!(
         output("inside"),
         format!("Oslo 3 yes none\n{}\n", 64_000_000 / 4096 * 4096)
     );
     assert_eq!(output("outside"), "text\ntwo 4 here\n");
+
     let record = project.run_log("r").expect("the run has a log");
     let image = engine.docker(&["image", "inspect", "tools:1", "--format", "{{.Id}}"]);
     let image = String::from_utf8_lossy(&image.stdout);
@@ -154,6 +157,7 @@ fn a_step_runs_in_the_container_that_it_names() {
         assert_eq!(code["code_identifier"], image.trim(), "{step}");
         assert_eq!(code["code_identifier_type"], "docker");
     }
+
     assert!(record["steps"]["outside"]["code_identities"][1].is_null());
     assert_eq!(record["steps"]["fails"]["attempts"][0]["message"], "exit 3");
     assert_eq!(engine.containers(), "");
@@ -192,11 +196,13 @@ fn check_retagged_image(engine: &Engine) {
             .expect("sh starts");
         assert!(output.status.success(), "{output:?}");
     };
+
     let dagmar = |line: &str| {
         engine
             .dagmar(&project, &line.split(' ').collect::<Vec<_>>())
             .wait()
     };
+
     sh("docker tag tools:1 app");
     dagmar("run --run-id old");
     dagmar("run --run-id same");
@@ -208,16 +214,19 @@ fn check_retagged_image(engine: &Engine) {
         dagmar("run --dry-run --use-cached old").out,
         "a  keeps its result\n"
     );
+
     sh("tar -C root -c . | docker import --change 'ENV V=2' - app");
     assert_eq!(
         dagmar("run --dry-run --use-cached old").out,
         "a  runs: image app changed\n"
     );
+
     dagmar("run --run-id new");
     assert_eq!(
         project.run_log("new").expect("the run has a log")["parameters"]["v"],
         2
     );
+
     let rerun = dagmar("reproduce old -v");
     assert!(rerun.out.contains("a  output v  identical"), "{rerun:?}");
     sh("docker rmi tools:1");
@@ -287,10 +296,12 @@ steps:
     );
     let run = engine.dagmar(&project, &["run", "--run-id", "r"]).wait();
     assert_eq!(run.code, Some(0), "{run:?}");
+
     let shown = project.dagmar(&["show", "r/eat"]).out;
     assert!(shown.contains("killed: out of memory"), "{shown}");
     assert!(shown.contains("\n2        done"), "{shown}");
     assert_eq!(project.dagmar(&["logs", "r/eat:2"]).out, "134217728\n");
+
     let record = project.run_log("r").expect("the run has a log");
     let step = &record["steps"]["eat"];
     assert!(

@@ -32,6 +32,7 @@ fn run_script(file: &str) {
         &format!("root and tools: {}", log.trim()),
     );
     assert!(output.status.success(), "{file}:\n{log}");
+
     let exchanges = project.list("");
     assert!(!exchanges.is_empty(), "{file} compares nothing");
     for exchange in exchanges {

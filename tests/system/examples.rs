@@ -54,6 +54,7 @@ fn compare_results(name: &str, summary: &str) {
     } else {
         ":"
     };
+
     let python = python.unwrap_or("python3".to_owned());
     let venv = path_of("venv");
     let store = path_of("store");
@@ -91,6 +92,7 @@ fn compare_results(name: &str, summary: &str) {
     let mut controller = FakeArgoController::submit(project, "workflow.yaml", "there", &[]);
     controller.path = format!("{venv}/bin:{}", controller.path.display()).into();
     assert_eq!(controller.run(), Phase::Succeeded, "{:#?}", controller.pods);
+
     terminal.run_script(name, "dagmar import -c argo.yaml");
     assert_eq!(result_of("dagmar.Run('there')"), inline, "on Argo");
 }
@@ -99,6 +101,7 @@ fn run_example(name: &str) {
     require_python("ensurepip", "python3-venv");
     let page = format!("examples/{name}/README.md");
     let text = repository::text(&page);
+
     // Both copies share a home directory, so the packages are installed once.
     let terminal = Terminal::new();
     let run_blocks_named = |wanted: &str| {

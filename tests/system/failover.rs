@@ -93,6 +93,7 @@ fn leader_kills_miss_and_double_no_partition_and_exceed_no_limit() {
             project.write(&format!("released/{day}"), "");
         }
     };
+
     for kill in 1..=kills {
         release(day_count * kill / (kills + 1));
         // Varies what the leader is doing when it dies.
@@ -117,6 +118,7 @@ fn leader_kills_miss_and_double_no_partition_and_exceed_no_limit() {
         });
         let expected: Vec<String> = days.iter().map(|day| format!("{name}-{day}")).collect();
         assert_eq!(runs.keys().cloned().collect::<Vec<_>>(), expected);
+
         let overlap = most_at_once(runs.values().map(|run| {
             let time = |field: &str| sortable(run[field].as_str().expect("a time"));
             (time("submitTime"), time("endTime"))
@@ -126,6 +128,7 @@ fn leader_kills_miss_and_double_no_partition_and_exceed_no_limit() {
             "{overlap} runs of {name} were active at once"
         );
     }
+
     check_pool(&project.read("marks"), 2 * day_count);
     let minutes = check_schedule(&cluster, deployed_at);
     println!("{day_count} days and {minutes} scheduled times outlived {kills} leaders");
@@ -163,6 +166,7 @@ fn check_pool(marks: &str, steps: usize) {
             ended.insert(execution.split_once(' ').expect("a process id").1);
         }
     }
+
     assert_eq!(ended.len(), steps, "a step of a successful run never ran");
     assert_eq!(
         most_at_once(executions.into_iter()),
@@ -187,6 +191,7 @@ fn check_schedule(cluster: &DevCluster, deployed_at: WallTime) -> usize {
             list_runs(cluster, "clock").filter(|runs| runs.contains_key(&last))
         },
     );
+
     // A minute may have started between the deployment and its response.
     let first = first - i64::from(runs.contains_key(&id(first - 1)));
     let expected: Vec<String> = (first..).map(id).take(runs.len()).collect();
@@ -240,6 +245,7 @@ fn post(cluster: &DevCluster, method: &str, request: &Json) -> Option<Json> {
     let (address, _) = cluster.coordinator(COORDINATORS[0]);
     let body = request.to_string();
     let token = cluster.project.read("d/coordinator-1/token");
+
     // HTTP/1.0, so that the response is not chunked.
     let head = format!(
         "POST /dagmar.v1.{method} HTTP/1.0\r\nhost: {address}\r\nauthorization: Bearer {}\r\n\

@@ -29,6 +29,7 @@ fn trace(project: &TestProject, arguments: &[&str], mut check: impl FnMut(&Sysca
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
+
     let mut disk = DiskModel::default();
     for call in parse_trace(&fs::read_to_string(&file).expect("strace wrote its file")) {
         check(&call, &disk);
@@ -78,6 +79,7 @@ fn a_start_is_recorded_before_it_is_sent_to_the_supervisor() {
     let [(_, first), (_, second), ..] = requests[..] else {
         panic!("the trace lacks a request to the supervisor: {requests:?}");
     };
+
     assert!(
         first > 0 && second > first,
         "started before it was recorded: {requests:?}"
@@ -100,6 +102,7 @@ fn the_live_directory_is_removed_only_after_the_archive_is_durable() {
             is_log_renamed = true;
             assert!(disk.is_data_synced(from), "a log gets its name");
         }
+
         if *from == live {
             assert!(is_log_renamed, "{to}");
             assert_eq!(
@@ -169,6 +172,7 @@ fn daemon_files_are_synced_before_they_are_renamed() {
             &project.path(calls),
         ))
     };
+
     let listen = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0"];
     let _coordinator = start(&listen, "coordinator.calls");
     let address = wait_until("the coordinator listens", || {
@@ -182,6 +186,7 @@ fn daemon_files_are_synced_before_they_are_renamed() {
     );
     let output = project.dagmar(&["run", "--run-id", "r", "--on", address]);
     assert_eq!(output.code, Some(0), "{output:?}");
+
     wait_until("the run is archived", || {
         project.contains("c/history", "manifest").then_some(())
     });
@@ -202,12 +207,14 @@ fn daemon_files_are_synced_before_they_are_renamed() {
             }
             disk.apply(&call);
         }
+
         let token = project.path("c/token");
         let worker = project.path("w/worker");
         for durable in [token, worker, project.path("c/blobs")] {
             assert_eq!(disk.unsynced(&durable.display().to_string()), [""; 0]);
         }
     }
+
     for name in ["c/token", "c/history/", "w/worker"] {
         assert!(
             renamed.iter().any(|entry| entry.starts_with(name)),
@@ -247,6 +254,7 @@ fn outputs_are_retained_while_their_record_cannot_be_written() {
         "{}",
         String::from_utf8_lossy(&result.stderr)
     );
+
     let calls = project.read("calls");
     assert!(calls.contains("ENOSPC"), "{calls}");
     let removed = calls

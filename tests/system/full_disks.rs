@@ -25,6 +25,7 @@ steps:
     project.write(".dagmar/filler", &"x".repeat(1 << 20));
     let full = project.dagmar(&["run", "--run-id", "r"]);
     assert!(full.err.contains("No space left"), "{full:?}");
+
     project.remove(".dagmar/filler");
     let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{resumed:?}");
@@ -32,6 +33,7 @@ steps:
         resumed.err.contains("some step logs were lost"),
         "{resumed:?}"
     );
+
     let logs = project.dagmar(&["logs", "r"]);
     assert_eq!((logs.code, logs.err.as_str()), (Some(0), ""));
     assert!(
@@ -83,6 +85,7 @@ fn a_coordinator_reports_a_full_disk_and_continues_later() {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let result = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(result.code, Some(0), "{result:?}");
+
     wait_until("the first step runs", || {
         cluster.project.path("ran").exists().then_some(())
     });
@@ -92,6 +95,7 @@ fn a_coordinator_reports_a_full_disk_and_continues_later() {
     for part in ["No space left on device", "free disk space"] {
         assert!(output.err.contains(part), "no {part:?} in {output:?}");
     }
+
     cluster.project.remove("c/filler");
     cluster.start_coordinator();
     assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
@@ -105,11 +109,13 @@ fn a_worker_reports_a_full_disk_and_continues_later() {
     let disk = SmallDisk::mount(project.path("w"), 64);
     let cluster = Cluster::in_project(project);
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
+
     fill(&cluster.project.path("w"));
     assert_eq!(
         cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code,
         Some(0)
     );
+
     wait_until("`why` names the full disk", || {
         let why = cluster.dagmar(&["why", "r"]);
         // The health check may notice it before the step arrives.
@@ -133,6 +139,7 @@ fn a_coordinator_with_a_full_disk_rejects_new_runs_but_accepts_results() {
     let dir_param = format!("dir={}", project.path("").display());
     let submit = |run| cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &dir_param]);
     assert_eq!(submit("r").code, Some(0));
+
     wait_until("the second step runs", || {
         (project.read("ran") == "two\n").then_some(())
     });
@@ -142,9 +149,11 @@ fn a_coordinator_with_a_full_disk_rejects_new_runs_but_accepts_results() {
         refused.code != Some(0) && refused.err.contains("disk is nearly full"),
         "{refused:?}"
     );
+
     project.write("go", "");
     assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
     assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
+
     project.remove("c/filler");
     assert_eq!(submit("s").code, Some(0));
     drop(disk);
@@ -160,6 +169,7 @@ fn a_worker_with_a_full_disk_evicts_its_cache_and_recovers() {
     let _worker = ready_worker(&cluster, "w");
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
     assert!(!project.list("w/blobs").is_empty());
+
     let fill = |name| fs::write(project.path(name), vec![1; 32 << 20]).expect_err("it is too much");
     fill("w/filler");
     wait_until("the cache is evicted", || {
@@ -174,6 +184,7 @@ fn a_worker_with_a_full_disk_evicts_its_cache_and_recovers() {
         cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
         Some(0)
     );
+
     project.remove("w/filler");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(workers_of(&cluster, "r"), ["w"]);
@@ -219,6 +230,7 @@ fn a_step_whose_input_does_not_fit_moves_to_another_worker() {
         assert_eq!(output.code, Some(0), "{output:?}");
     };
     succeeds(&["worker", "drain", "big"]);
+
     // An input takes space twice. Each of these fits only if the earlier ones are evicted.
     for n in ["n=1", "n=2", "n=3"] {
         succeeds(&["run", "-p", "size=10000000", "-p", n]);

@@ -49,6 +49,7 @@ fn a_state_directory_that_git_tracks_is_refused() {
         command.current_dir(project.path("sub"));
         RunningCommand::start(command).wait()
     };
+
     assert_refused(&dagmar("run"));
     assert_refused(&dagmar("ls"));
     git(
@@ -65,6 +66,7 @@ fn a_state_directory_that_git_tracks_is_refused() {
     );
     git(&project, &["update-index", "--split-index"]);
     assert_refused(&dagmar("run"));
+
     git(&project, &["update-index", "--no-split-index"]);
     git(&project, &["rm", "-q", "-r", "--cached", "sub/.dagmar"]);
     assert_eq!(dagmar("run").code, Some(0));
@@ -84,6 +86,7 @@ fn untracked_credential_files_are_not_uploaded() {
     ] {
         write(project, name, "secret");
     }
+
     let uploaded = |run: &str| {
         let result = cluster.dagmar(&["run", "--run-id", run]);
         assert_eq!(result.code, Some(0), "{result:?}");
@@ -92,12 +95,14 @@ fn untracked_credential_files_are_not_uploaded() {
             result.err,
         )
     };
+
     let (files, warning) = uploaded("without-git");
     assert_eq!(files, "./pipeline.yaml\n");
     assert!(
         warning.contains("code snapshot: .aws, .env, .netrc, keys/id_rsa, test.env\n"),
         "{warning}"
     );
+
     git(project, &["init", "-q"]);
     git(project, &["add", "test.env"]);
     let (files, warning) = uploaded("with-git");
@@ -172,6 +177,7 @@ steps:
     wait_until("the first step has ended", || {
         project.path("waits").exists().then_some(())
     });
+
     // The second check from now has certainly begun after that step.
     for _ in 0..2 {
         let verified = || project.read(".dagmar/live/r/code-verified");
@@ -180,9 +186,11 @@ steps:
             (verified() != earlier).then_some(())
         });
     }
+
     git(&project, &["checkout", "-q", &old]);
     project.write("go", "");
     assert_success(owner.wait());
+
     let shown = project.dagmar(&["show", "r", "-o", "json"]);
     assert_eq!(commits(&shown, "before"), [(new.clone(), true)]);
     assert_eq!(commits(&shown, "after"), [(new, false)]);
@@ -207,6 +215,7 @@ fn retry_and_send_keep_the_commit_of_each_attempt() {
             "{command:?}"
         );
     }
+
     let shown = cluster.dagmar(&["show", "r", "-o", "json"]);
     assert_eq!(commits(&shown, "b"), expected);
     assert_eq!(commits(&shown, "a")[0], expected[0]);
@@ -225,6 +234,7 @@ fn untracked_code_counts_against_a_commit_but_declared_outputs_do_not() {
             "{flags:?}"
         );
     };
+
     for flags in [&[][..], &[], &["--isolated"]] {
         check(flags, true);
     }

@@ -33,6 +33,7 @@ impl PublicAuthority {
             parameters.distinguished_name.push(DnType::CommonName, name);
             (parameters, KeyPair::generate().expect("a key"))
         };
+
         let (parameters, key) = authority(format!("{name} root"));
         let root = parameters.self_signed(&key).expect("it can sign").pem();
         let root_issuer = Issuer::new(parameters, key);
@@ -162,6 +163,7 @@ fn nginx(cluster: &DevCluster, port: &str) -> Command {
     for (host, name) in (5..).zip(COORDINATORS) {
         site = site.replace(&format!("10.0.0.{host}:7420"), &cluster.coordinator(name).0);
     }
+
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|module| format!("{module}_temp_path nginx-temporary;\n"))
         .concat();
@@ -302,6 +304,7 @@ fn clients_behind_nginx_survive_the_loss_of_each_coordinator() {
             project.read("logs").contains(line).then_some(())
         });
     };
+
     wait_for_line("started");
     // One of them serves the stream, and one is the leader.
     for name in COORDINATORS {
@@ -312,16 +315,19 @@ fn clients_behind_nginx_survive_the_loss_of_each_coordinator() {
         cluster.dev(&["start", name]);
         cluster.wait_for_voters(&cluster.coordinator(name).0);
     }
+
     for file in ["logs.code", "wait.code"] {
         let code = wait_until("it ends", || {
             Some(project.read(file)).filter(|it| !it.is_empty())
         });
         assert_eq!(code, "0\n", "{file}");
     }
+
     assert_eq!(
         project.read("logs"),
         format!("started\n{}\n", COORDINATORS.join("\n"))
     );
+
     cluster.dev(&["stop"]);
     user.assert_fails("dagmar ls --on prod", "502 Bad Gateway");
 }

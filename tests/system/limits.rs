@@ -56,6 +56,7 @@ fn cluster(flags: &[&str]) -> Cluster {
         "40",
     ];
     let cluster = isolation::cluster(&[&limits, flags].concat(), &[]);
+
     // The task user may be unable to read the Python in root's PATH.
     symlink("/usr/bin/python3", cluster.project.path("host/python3")).expect("host is writable");
     cluster.project.write("work.py", WORK);
@@ -99,15 +100,18 @@ fn assert_limits_are_enforced(cluster: &Cluster) {
             ["killed: out of memory", ""],
             "{run_id}: {attempts:#?}"
         );
+
         let error = attempts[0]["last_lines"].as_str().unwrap_or_default();
         assert!(
             error.contains("exceeded its memory limit of 100.0 MB"),
             "{run_id}: {error}"
         );
+
         let requested = |attempt: &Json| attempt["usage"]["requested_memory_bytes"].as_u64();
         let requested: Vec<_> = attempts.iter().filter_map(requested).collect();
         assert_eq!(requested, [100_000_000, 1 << 30], "{run_id}");
     }
+
     let shared = attempts_of(cluster, "share", &format!("{python}, command: work.share"));
     assert_eq!(messages(&shared), [""], "{shared:#?}");
     assert!(
@@ -122,6 +126,7 @@ fn assert_limits_are_enforced(cluster: &Cluster) {
         ["killed: too many processes"],
         "{attempts:#?}"
     );
+
     let shown = cluster.dagmar(&["show", "forks"]).out;
     assert!(shown.contains("the limit of 40 on processes"), "{shown}");
 }
@@ -160,11 +165,13 @@ steps:
 "#;
     let output = run(&cluster, pipeline, &["--run-id", "r"]);
     assert!(output.err.contains("program not found"), "{output:?}");
+
     let log = |step| cluster.dagmar(&["logs", step]).out;
     let shell = log("r/shell");
     let [memory, pids, "67108864", "40"] = shell.split_whitespace().collect::<Vec<_>>()[..] else {
         panic!("{shell}");
     };
+
     assert!(
         !Path::new(memory).exists() && !Path::new(pids).exists(),
         "{shell}"
@@ -204,6 +211,7 @@ fn the_step_that_fills_the_disk_fails_and_the_others_continue() {
     let fills = "command: 'head -c 55000000 /dev/zero > $DAGMAR_SCRATCH/big; sleep 1000'";
     let attempts = attempts_of(&cluster, "fills", fills);
     assert_eq!(messages(&attempts), ["out of disk space"], "{attempts:#?}");
+
     let error = attempts[0]["last_lines"].as_str().unwrap_or_default();
     // The step may be killed before it has written everything, but not before the disk is low.
     let (_, usage) = error
@@ -214,6 +222,7 @@ fn the_step_that_fills_the_disk_fails_and_the_others_continue() {
         (45.0..=55.1).contains(&megabytes.parse::<f64>().unwrap()),
         "{error}"
     );
+
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "other"]).code, Some(0));
     drop(disk);

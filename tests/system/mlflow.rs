@@ -74,6 +74,7 @@ fn mlflow_gets_the_metrics_of_local_and_cluster_runs() {
         let output = output.expect("Python runs");
         serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     };
+
     let metrics = json!({
         "own": [[0, 7.0]], "loss": [[1, 3.5], [2, 1.5]], "recall_10": [[0, 0.5]],
         "each.0.fit/score": [[0, 0.5]], "each.1.fit/score": [[0, 0.25]]
@@ -83,9 +84,11 @@ fn mlflow_gets_the_metrics_of_local_and_cluster_runs() {
     let output = project.dagmar(&[&run[..], &["here"]].concat());
     assert_eq!(output.code, Some(0), "{}", output.err);
     assert_eq!(query(&project, "here"), expected);
+
     let cluster = cluster_with_config(project, &format!("allow-url = ['{url}']"), &[]);
     let output = cluster.dagmar(&[&run[..], &["there"]].concat());
     assert_eq!(output.code, Some(0), "{}", output.err);
+
     crate::support::project::wait_until("MLflow has the run", || {
         (query(&cluster.project, "there") == expected).then_some(())
     });

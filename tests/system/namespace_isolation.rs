@@ -148,6 +148,7 @@ fn a_run_has_its_own_home_and_shares_only_the_cache_of_its_namespace() {
         "for it in HOME TMPDIR XDG_CACHE_HOME; do mkdir $(printenv $it)/x 2>&- || echo $it; done";
     let found = ["ml/a", "ml/b", "etl/a"].map(|name| teams.shell(name, script));
     assert_eq!(found, ["", "XDG_CACHE_HOME\n", ""]);
+
     let body = "os.mkdir(os.path.expanduser('~/x')); print(open('/proc/self/cmdline').read())";
     teams
         .0
@@ -166,6 +167,7 @@ fn a_run_has_its_own_home_and_shares_only_the_cache_of_its_namespace() {
             "{name}"
         );
     }
+
     assert_success(teams.dagmar("rm", "etl/a"));
     let homes = || teams.0.project.list("w/namespaces/etl/homes");
     wait_until("the home is removed", || homes().is_empty().then_some(()));
@@ -188,10 +190,12 @@ fn default_is_confined_once_the_cluster_has_another_namespace() {
     teams.create_namespaces();
     assert_eq!(teams.shell("default/new", &probe), "NoNewPrivs: 1 0077\n");
     assert_eq!(teams.shell("ml/new", &probe), "NoNewPrivs: 1 0077 wrote\n");
+
     let readable = "cd HOST/../w; find . work/left worker logs blobs supervisor workspaces namespaces \
                     namespaces/ml/supervisor -maxdepth 0 '(' -readable -o -writable ')' \
                     ! '(' -type s ! -writable ')' 2>&- || true";
     assert_eq!(teams.shell("ml/spy", readable), "");
+
     teams.0.project.write("host/go", "");
     assert_eq!(
         teams.finish("default/old"),
@@ -241,6 +245,7 @@ fn secrets_exist_only_for_the_namespaces_that_they_are_granted_to() {
             refusal,
         );
     }
+
     assert!(!teams.0.project.contains("c", "canary-in"));
     set_mode(&files.path(""), 0o755);
     teams.submit("default/open", json!({"command": "true"}));
@@ -264,6 +269,7 @@ fn a_restarted_worker_adopts_the_steps_of_all_namespaces() {
         teams.await_text("logs", name, "ready")
     });
     assert_ne!(before[0], before[1]);
+
     teams.restart_worker();
     assert_eq!(teams.shell("ml/later", "id -u; echo ready"), before[0]);
     teams.0.project.write("host/go", "");
@@ -311,6 +317,7 @@ fn the_cpu_weight_of_a_namespace_follows_its_requests_and_cannot_be_evaded() {
             (cgroups.each_ref().map(read) == expected).then_some(())
         });
     };
+
     await_weights(["3072\n", "1024\n"]);
     fs::write(format!("{}/cpu.shares", cgroups[0]), "2").expect("root can");
     teams.restart_worker();
@@ -370,6 +377,7 @@ fn a_step_within_its_memory_survives_when_another_namespace_exhausts_the_host() 
             fs::write(small_host.0.join("cgroup.procs"), &pid).expect("root can");
             teams.0.project.write(&format!("host/{pid}"), "");
         };
+
         start("ml/r", "work.large", json!({"memory": "100MB"}));
         teams.await_text("logs", "ml/r", "allocated");
         let earlier_kills = small_host.oom_kills();
@@ -379,6 +387,7 @@ fn a_step_within_its_memory_survives_when_another_namespace_exhausts_the_host() 
             small_host.oom_kills() > earlier_kills,
             "the host did not run out of memory"
         );
+
         teams.0.project.write("host/go", "");
         teams.finish("ml/r");
     }
@@ -450,6 +459,7 @@ fn namespaces_never_hold_the_same_gpu() {
         "import os\ndef f(): print(os.getpid(), 'loaded')",
     );
     let resident = json!({"command_type": "python", "command": "work.f", "reuse": true, "resources": {"gpus": 2}});
+
     // The process stays for the last step.
     let mut steps = json!({"a": resident, "b": {"needs": ["a"], "command": HOLD}, "c": resident});
     steps["c"]["needs"] = json!(["b"]);
@@ -481,6 +491,7 @@ fn a_container_runs_as_its_namespace_which_cannot_reach_the_engine() {
         teams.submit(name, step.clone());
         teams.await_text("logs", name, "ready");
     }
+
     teams.restart_worker();
     teams.shell("ml/release", "touch $XDG_CACHE_HOME/adopted");
     let output = teams.finish("ml/adopted");
@@ -488,6 +499,7 @@ fn a_container_runs_as_its_namespace_which_cannot_reach_the_engine() {
         output.starts_with(&uid) && !output.contains("/etl"),
         "{output}"
     );
+
     for expected in [
         "made of tools",
         "NoNewPrivs:\t1",
@@ -496,6 +508,7 @@ fn a_container_runs_as_its_namespace_which_cannot_reach_the_engine() {
     ] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
+
     assert_success(teams.dagmar("cancel", "ml/cancelled"));
     teams.dagmar("wait", "ml/cancelled");
     assert_eq!(engine.containers(), "");

@@ -93,6 +93,7 @@ steps:
     );
     let run = project.dagmar(&["run", "--run-id", "night-3"]);
     assert_eq!(run.code, Some(1), "{run:?}");
+
     let shown = project.dagmar(&["show", "night-3/train"]).out;
     assert!(
         shown.contains("✓ done  2") && shown.contains("killed: out of memory"),
@@ -103,6 +104,7 @@ steps:
         "{}",
         run.err
     );
+
     let killed = project.dagmar(&["show", "night-3/killed"]).out;
     assert!(killed.contains("killed by SIGKILL"), "{killed}");
     let transcript = block("out-of-memory-attempts");

@@ -80,6 +80,7 @@ fn coordinator_faults_lose_no_run_and_repeat_no_step() {
             cluster.dagmar(&["why", run], &on)
         );
     }
+
     let mut marks = BTreeMap::new();
     for mark in cluster.project.read("ran").lines() {
         *marks.entry(mark.to_owned()).or_insert(0) += 1;
@@ -89,6 +90,7 @@ fn coordinator_faults_lose_no_run_and_repeat_no_step() {
         duplicates.is_empty(),
         "steps that ran more than once: {duplicates:?}"
     );
+
     for run in &accepted {
         for step in ["first", "a", "b", "c"] {
             assert!(
@@ -137,6 +139,7 @@ fn inject_fault(cluster: &DevCluster, number: usize) {
     } else {
         COORDINATORS[number / 2 % 3]
     };
+
     let is_disk_fault = fault.contains(':');
     // This signal has no effect, but the command's output names the leader.
     let signal = if is_disk_fault { "CONT" } else { fault };
@@ -153,6 +156,7 @@ fn inject_fault(cluster: &DevCluster, number: usize) {
         cluster.dev(&["kill", name, "--signal", "CONT"]);
         return;
     }
+
     let process = format!("/proc/{pid}/cmdline");
     let is_running = || std::fs::read(&process).is_ok_and(|it| !it.is_empty());
     wait_until("it has ended", || (!is_running()).then_some(()));

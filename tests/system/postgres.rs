@@ -37,12 +37,14 @@ impl Postgres {
             } else {
                 Command::new(&binary)
             };
+
             if is_root {
                 command.args(["-u", "postgres", "--"]).arg(&binary);
             }
             command.current_dir(&home);
             command
         };
+
         let chown = |path: &Path| Command::new("chown").arg("postgres").arg(path).status();
         let owned = !is_root || chown(home.path()).is_ok_and(|status| status.success());
         let mut initdb = program("initdb");
@@ -94,6 +96,7 @@ fn postgres_gets_local_and_cluster_runs() {
         run.status.code() == Some(1) && !stderr.contains("warning"),
         "{stderr}"
     );
+
     for (sql, expected) in QUERIES {
         let expected = expected.replace("FAIL|1", "FAIL|t");
         assert_eq!(postgres.query(sql), expected, "{sql}");
@@ -110,6 +113,7 @@ fn postgres_gets_local_and_cluster_runs() {
     );
     let run = cluster.dagmar(&["run", "-c", "config.yaml", "--run-id", "there"]);
     assert_eq!(run.code, Some(1), "{run:?}");
+
     let count_steps = "SELECT run, count(*) FROM steps GROUP BY run ORDER BY run";
     wait_until("the database has both runs", || {
         (postgres.query(count_steps) == "r|5\nthere|5").then_some(())

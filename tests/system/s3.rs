@@ -62,6 +62,7 @@ fn small_files_share_requests_and_truncation_is_detected() {
         0,
         "a blob was cut"
     );
+
     let listing = bucket.list("team/blobs");
     assert_eq!(
         listing.matches("<Size>2000</Size>").count(),
@@ -86,6 +87,7 @@ fn the_results_of_a_step_survive_expired_credentials() {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(output.code, Some(0), "{output:?}");
+
     wait_until("the first step runs", || {
         cluster.project.path("ran").exists().then_some(())
     });
@@ -95,6 +97,7 @@ fn the_results_of_a_step_survive_expired_credentials() {
             .has_expired
             .store(has_expired, Ordering::Relaxed)
     };
+
     set_expired(true);
     cluster.project.write("go", "");
     let tries = || bucket.proxy.expired.load(Ordering::Relaxed);
@@ -107,6 +110,7 @@ fn the_results_of_a_step_survive_expired_credentials() {
             .contains(message)
             .then_some(())
     });
+
     // A coordinator that comes back needs no store for its other work.
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
@@ -134,6 +138,7 @@ fn a_store_that_denies_deletions_does_not_grow() {
             Some(0)
         );
     }
+
     // The next coordinator archives both in one segment, so removing one has to copy the other.
     bucket.proxy.has_expired.store(true, Ordering::Relaxed);
     for run in runs {
@@ -150,6 +155,7 @@ fn a_store_that_denies_deletions_does_not_grow() {
     bucket.proxy.protects_history.store(true, Ordering::Relaxed);
     let output = cluster.dagmar(&["rm", "removed"]);
     assert!(output.err.contains("access denied"), "{output:?}");
+
     let denied = || bucket.proxy.denied_deletions.load(Ordering::Relaxed);
     let segments_before = segments();
     let denied_before = denied();
@@ -226,6 +232,7 @@ fn a_configuration_copies_runs_into_buckets() {
         let files = service("data", endpoint);
         format!("run_log_store: {logs}\ncatalog: {files}\n")
     };
+
     let run = |name: &str, endpoint: &str| {
         project.write("c.yaml", &config(endpoint));
         let mut command = project.command(&["run", "--run-id", name, "-c", "c.yaml"]);
@@ -234,6 +241,7 @@ fn a_configuration_copies_runs_into_buckets() {
             .env_remove("AWS_ENDPOINT_URL");
         RunningCommand::start(command).wait()
     };
+
     let output = run("r", &endpoint);
     assert_eq!(output.code, Some(0), "{}", output.err);
     let read = |path: &str| {
@@ -243,6 +251,7 @@ fn a_configuration_copies_runs_into_buckets() {
         client.read_to_string(&mut response).expect("it answers");
         response
     };
+
     assert!(
         read("data/r/x").ends_with("\r\n\r\nhi\n"),
         "{}",
@@ -253,6 +262,7 @@ fn a_configuration_copies_runs_into_buckets() {
         "{}",
         read("logs/r.json")
     );
+
     let unreachable = run("away", "http://127.0.0.1:1");
     assert!(
         unreachable.err.contains("127.0.0.1:1"),

@@ -24,6 +24,7 @@ fn a_removal_deletes_nothing_from_uploads_in_progress() {
             .while_upload_is_held(|| project.start(arguments), || cluster.dagmar(&["rm", run]));
         (upload.wait(), removed)
     };
+
     let tar = other.sibling_path("run.tar");
     let assert_complete = |run| assert_exit(cluster.dagmar(&["export", run, "-o", &tar]), 0, &[]);
     assert_exit(cluster.dagmar(&["run", "--run-id", "one"]), 0, &[]);
@@ -54,6 +55,7 @@ fn a_removal_deletes_nothing_from_uploads_in_progress() {
         "code=1",
     ];
     assert_exit(project.dagmar(&local), 1, &[]);
+
     let (sent, _) = remove_during("three", &["send", "four", on]);
     assert!(
         sent.err.contains("were deleted during the upload"),

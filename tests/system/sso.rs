@@ -34,6 +34,7 @@ impl SsoCluster {
                 .arg(port);
             command
         });
+
         // The audience is the cluster's address, which is known only after the first start.
         let cluster = cluster_with_config(TestProject::new(), "", &[]);
         let issuer = format!("http://{}", provider.address);
@@ -122,10 +123,12 @@ fn people_get_the_roles_of_their_groups() {
         &sso.login("anna", "$address --ca-file authority.pem"),
         expected,
     );
+
     sso.run("dagmar run --run-id hers --detach --on cluster");
     let run = sso.as_admin(&["show", "hers", "--namespace", "ml", "-o", "json"]);
     assert_contains(&run, "anna@example.com");
     assert_contains(&sso.as_admin(&["member", "ls"]), "anna@example.com");
+
     sso.assert_fails("dagmar ls --on cluster --namespace default", "default");
     sso.assert_fails("dagmar namespace create etl --on cluster", "admin");
 
@@ -156,6 +159,7 @@ fn jobs_present_their_own_tokens() {
              ACTIONS_ID_TOKEN_REQUEST_URL=\"{url}\" dagmar login $address --ca-file authority.pem"
         )
     };
+
     let main = url("acme/models", "main");
     sso.assert_fails(&on_github(&url("acme/models", "topic")), "has no role");
     sso.assert_fails(&on_github(&url("evil/models", "main")), "has no role");

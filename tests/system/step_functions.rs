@@ -47,6 +47,7 @@ fn run_on_aws(pipeline: &str, parameters: &[(&str, &str)]) -> (TestProject, usiz
         local.code == Some(0),
         "{pods}"
     );
+
     (
         project,
         execution["pods"].as_array().map_or(0, Vec::len) - 1,
@@ -66,6 +67,7 @@ steps:
     let (project, last, pods) = run_on_aws(pipeline, &[]);
     let remote = run_log_of_pod(&project, last, &pods);
     let local = project.run_log("here").expect("it ran");
+
     // On a busy machine, the time is over before the first attempt.
     for field in [
         "/status",

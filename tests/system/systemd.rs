@@ -20,6 +20,7 @@ fn unit_files_are_valid() {
         let text = std::fs::read_to_string(units.join(name)).expect("the unit is there");
         let start = format!("ExecStart={BINARY} ");
         assert!(text.contains(&start), "{name} starts {BINARY}");
+
         project.write(
             name,
             &text.replace(BINARY, env!("CARGO_BIN_EXE_test-dagmar")),
@@ -41,6 +42,7 @@ fn a_schedule_installs_a_valid_systemd_timer() {
     let project = project(NIGHTLY, &[systemctl]);
     let output = dagmar(&project, &["schedule", "install", "-p", "city=Oslo"]);
     assert_eq!(output.code, Some(0), "{}", output.err);
+
     let units = project.list(".config/systemd/user");
     let [service, timer] = &units[..] else {
         panic!("{units:?}")
@@ -74,12 +76,14 @@ fn a_schedule_installs_a_valid_systemd_timer() {
             output.err
         );
     };
+
     let calendars = text
         .lines()
         .filter_map(|line| line.strip_prefix("OnCalendar="));
     for calendar in calendars {
         analyze(&["calendar", calendar]);
     }
+
     analyze(&["verify", &format!("./{timer}"), &format!("./{service}")]);
     assert_eq!(
         dagmar(&project, &["schedule", "remove", "pipeline.yaml"]).code,

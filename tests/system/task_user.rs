@@ -30,6 +30,7 @@ fn python_packages_are_listed_as_the_task_user() {
         &format!("[ $1 != -c ] || {IDENTITY} >>HOST/ran"),
     );
     assert_succeeds(&cluster, "steps: {a: {command: 'python3 x.py'}}");
+
     let identities = cluster.project.read("host/ran");
     let is_nobody = |line: &str| line == "65534 65534 65534 65534 none none";
     assert!(
@@ -75,6 +76,7 @@ fn the_run_log_lists_no_packages_that_the_task_user_cannot_read() {
     ] {
         fs::create_dir_all(cluster.project.path(package)).expect("the directory is writable");
     }
+
     set_mode(&cluster.project.path("host/closed"), 0o700);
     install(
         &cluster,
@@ -82,6 +84,7 @@ fn the_run_log_lists_no_packages_that_the_task_user_cannot_read() {
         "echo 3.12; echo $0; echo HOST/closed; echo HOST/open",
     );
     assert_succeeds(&cluster, "steps: {a: {command: 'true'}}");
+
     let run_log = cluster.dagmar(&["show", "@latest", "-o", "json"]).out;
     assert!(
         run_log.contains("\"public\"") && !run_log.contains("confidential"),
@@ -95,9 +98,11 @@ fn the_cache_lists_no_directory_that_the_task_user_cannot_read() {
     fs::create_dir_all(cluster.project.path("host/closed")).expect("the directory is writable");
     let pipeline = "steps: {a: {cache: true, command: 'ls HOST/closed || true'}}";
     assert_succeeds(&cluster, pipeline);
+
     set_mode(&cluster.project.path("host/closed"), 0o700);
     cluster.project.write("host/closed/confidential", "");
     assert_succeeds(&cluster, pipeline);
+
     // Traces are stored on the coordinator, and run logs name the files that have changed.
     let mut grep = Command::new("grep");
     let found = grep
@@ -115,15 +120,18 @@ fn a_restarted_worker_does_not_chown_files_linked_into_the_task_home() {
     let mut cluster = cluster_with_task_user(&[], &[]);
     let pipeline = "steps: {a: {command: 'touch ~/file; ! ls ~/.. && ! cat ~/../worker'}}";
     assert_succeeds(&cluster, pipeline);
+
     Cluster::kill(&mut cluster.worker);
     let path = |name: &str| cluster.project.path(name);
     cluster.project.write("host/key", "");
+
     // A step can do this where `fs.protected_hardlinks` is off.
     fs::hard_link(path("host/key"), path("w/work").join("link")).expect("root can");
     // This is the ownership after the worker has once run as the task user.
     for name in ["w", "w/worker"] {
         chown(path(name), Some(NOBODY), None).expect("root can");
     }
+
     start_worker(&mut cluster, &AS_NOBODY);
     assert_succeeds(&cluster, pipeline);
     assert_eq!(
@@ -147,6 +155,7 @@ fn a_root_worker_writes_no_files_into_the_store_directory_of_another_user() {
         &cluster,
         "steps: {a: {command: 'echo text >out', catalog: {put: [out]}}}",
     );
+
     let worker = cluster.worker.take().expect("it runs");
     worker.signal(rustix::process::Signal::INT);
     let log = worker.wait().err;

@@ -87,12 +87,15 @@ fn a_remote_worker_and_user_join_with_one_command_each() {
         line.contains(&format!("dagmar context add cluster {FIRST}:7420")),
         "{line}"
     );
+
     let joined = cluster.on_other_host(&line);
     assert_eq!(joined.code, Some(0), "{joined:?}");
     assert!(joined.out.contains("submitter"), "{joined:?}");
+
     let result = cluster.on_other_host("dagmar run --on cluster --run-id r --logs");
     assert_eq!(result.code, Some(0), "{result:?}");
     assert!(result.out.contains("hello from afar"), "{result:?}");
+
     // The address is enough, too, and the certificate is found by it.
     assert!(
         cluster
@@ -122,6 +125,7 @@ fn clients_without_a_certificate_are_rejected() {
         "no certificate found for 10.77.0.1:7420",
         "dagmar token create",
     );
+
     // The token of the coordinator's machine is of no use elsewhere.
     let stolen = format!("{ls} --token-file c/token");
     assert_fails_with(
@@ -129,6 +133,7 @@ fn clients_without_a_certificate_are_rejected() {
         "no certificate found",
         "dagmar token create",
     );
+
     // A plaintext request gets only an error message.
     let plain = "exec 3<>/dev/tcp/10.77.0.1/7420; echo GET / >&3; cat <&3";
     let plain = cluster.on_other_host(&format!("bash -c '{plain}'"));
@@ -160,6 +165,7 @@ fn a_certificate_is_renewed_in_time_or_refused_with_a_message() {
         cluster.on_other_host(&cluster.join_command("viewer")).code,
         Some(0)
     );
+
     let ls = || cluster.on_other_host("dagmar ls --on cluster");
     let path = reissue_certificate(&cluster, |now| WallTime(now.0 - 40 * DAY));
     let valid_from = || {
@@ -168,15 +174,18 @@ fn a_certificate_is_renewed_in_time_or_refused_with_a_message() {
             .claims
             .not_before
     };
+
     let before = valid_from();
     assert_eq!(ls().code, Some(0));
     assert!(
         valid_from().0 > before.0 + 39 * DAY,
         "renewed after a month"
     );
+
     reissue_certificate(&cluster, |now| WallTime(now.0 - 400 * DAY));
     assert_fails_with(ls, "the certificate expired at", "dagmar token create");
     reissue_certificate(&cluster, |now| WallTime(now.0 + DAY));
+
     // The clock of the coordinator was ahead when it signed, or has gone back since.
     assert_eq!(ls().code, Some(0));
 }
@@ -186,6 +195,7 @@ fn a_revoked_member_is_disconnected_and_can_rejoin() {
     let cluster = Cluster::start();
     let join = || cluster.on_other_host(&cluster.join_command("submitter"));
     assert_eq!(join().code, Some(0));
+
     // Without a worker the run waits for ever.
     let result = cluster.on_other_host("dagmar run --on cluster --run-id r --detach");
     assert_eq!(result.code, Some(0), "{result:?}");
@@ -194,6 +204,7 @@ fn a_revoked_member_is_disconnected_and_can_rejoin() {
         .start(&cluster.project, 1, "dagmar logs -f r --on cluster");
     std::thread::sleep(Duration::from_millis(500));
     assert!(!follower.has_exited(), "{:?}", follower.wait());
+
     let removed = cluster.on_coordinator_host("dagmar token revoke anna --token-file c/token");
     assert_eq!(removed.code, Some(0), "{removed:?}");
     let revoked_at = Instant::now();
@@ -203,12 +214,14 @@ fn a_revoked_member_is_disconnected_and_can_rejoin() {
         "{:?}",
         revoked_at.elapsed()
     );
+
     let ls = || cluster.on_other_host("dagmar ls --on cluster");
     assert_fails_with(
         ls,
         "you were removed from this cluster",
         "dagmar token create",
     );
+
     cluster.on_coordinator_host("dagmar member rm anna --token-file c/token");
     assert_eq!(join().code, Some(0));
     assert_eq!(ls().code, Some(0), "{:?}", ls());
@@ -228,18 +241,21 @@ fn a_removed_worker_rejoins_with_a_new_token() {
         "the token is not a worker token",
         "dagmar token create worker",
     );
+
     let worker = cluster.start_worker();
     let assert_runs = |run: &str| {
         let line = format!("dagmar run --on 127.0.0.1 --token-file c/token --run-id {run}");
         assert_eq!(cluster.on_coordinator_host(&line).code, Some(0));
     };
     assert_runs("before");
+
     let workers = "dagmar worker ls -o json --on 127.0.0.1 --token-file c/token";
     let workers: serde_json::Value =
         serde_json::from_str(&cluster.on_coordinator_host(workers).out).expect("it is JSON");
     let id = workers[0]["id"].as_str().expect("there is one");
     let remove = format!("dagmar worker remove {id} --on 127.0.0.1 --token-file c/token");
     assert_eq!(cluster.on_coordinator_host(&remove).code, Some(0));
+
     worker.signal(rustix::process::Signal::INT);
     worker.wait();
     let _worker = cluster.start_worker();
@@ -256,12 +272,14 @@ fn a_wrong_address_and_a_foreign_token_get_clear_errors() {
         "cannot connect to a coordinator at 10.77.0.99:7420",
         "check the address",
     );
+
     let wrong = line.replace(":7420", ":7421");
     assert_fails_with(
         || cluster.on_other_host(&wrong),
         "cannot connect to a coordinator at 10.77.0.1:7421",
         "check the address",
     );
+
     let other = CertificateAuthority::open(&cluster.project.path("")).expect("another cluster");
     let until = WallTime(clock::wall().0 + 60_000_000);
     let token = other.issue_join_token(

@@ -34,12 +34,14 @@ fn as_nobody(
     if !program.exists() {
         fs::copy(env!("CARGO_BIN_EXE_test-dagmar"), &program).expect("the directory is writable");
     }
+
     let mut command = Command::new(&program);
     command
         .args(arguments)
         .current_dir(project.path(""))
         .envs(variables.iter().copied());
     command.uid(NOBODY).gid(NOBODY);
+
     // Another test may have forked while the copy was open, and its child then holds it open too.
     let result = wait_until("the copy is closed", || match command.output() {
         Err(error) if error.kind() == ErrorKind::ExecutableFileBusy => None,
@@ -72,6 +74,7 @@ fn runs_of_another_user_are_refused_with_a_hint() {
             "{command:?}: {}",
             output.err
         );
+
         for part in [
             "E0401",
             "belongs to user 0",
@@ -84,12 +87,14 @@ fn runs_of_another_user_are_refused_with_a_hint() {
                 output.err
             );
         }
+
         assert!(
             !output.err.contains("kill"),
             "the owner is healthy: {}",
             output.err
         );
     }
+
     project.write("go", "");
     assert_eq!(owner.wait().code, Some(0), "nobody has cancelled it");
     project.write("pipeline.yaml", HELLO);
@@ -121,12 +126,15 @@ fn root_under_sudo_shares_the_runs_of_the_caller() {
             .output();
         output.expect("the program starts").status.code()
     };
+
     assert_eq!(by_sudo(&["run", "--run-id", "root"]), Some(0));
     let result = as_nobody(&project, &["run", "--run-id", "own"], &[]);
     assert_eq!(result.code, Some(0), "{}", result.err);
+
     let step = "steps: {one: {mutex: db, command: '[ -e fixed ]'}}";
     project.write("pipeline.yaml", step);
     assert_eq!(by_sudo(&["run", "--run-id", "failed"]), Some(1));
+
     project.write("fixed", "");
     let result = as_nobody(&project, &["retry", "failed"], &[]);
     assert_eq!(result.code, Some(0), "{}", result.err);
@@ -143,9 +151,11 @@ fn a_leftover_that_cannot_be_removed_blocks_no_run() {
     let project = TestProject::with(HELLO);
     let output = as_nobody(&project, &["version"], &[]);
     assert_eq!(output.code, Some(0));
+
     chown(project.path(""), Some(NOBODY), Some(NOBODY)).expect("root can");
     let run = |id: &str| as_nobody(&project, &["run", "--run-id", id], &[]).code;
     assert_eq!(run("one"), Some(0));
+
     // Only root can empty these.
     for leftover in [".ended-x", "y"] {
         let inside = project.path(".dagmar/live").join(leftover).join("inside");
@@ -210,6 +220,7 @@ steps:
         closed.err.contains("`nobody`, who cannot access"),
         "{closed:?}"
     );
+
     set_mode(0o755).expect("the directory is writable");
     Cluster::kill(&mut cluster.worker);
     cluster
@@ -238,6 +249,7 @@ steps:
             .contains("theirs/worker not found or not readable by steps"),
         "{output:?}"
     );
+
     worker.signal(rustix::process::Signal::KILL);
     worker.wait();
 }
@@ -279,14 +291,17 @@ fn a_step_gets_no_file_of_root_by_a_link_or_as_a_secret() {
     let worker = cluster.spawn_worker(&["--data", "theirs", "--task-user", "65534"]);
     let leftover = cluster.dagmar(&["run", "--run-id", "left", "left.yaml"]);
     assert_eq!(leftover.code, Some(0), "{leftover:?}");
+
     let shown = cluster.dagmar(&["show", "left", "-o", "json"]).out;
     assert!(
         !shown.contains("key ("),
         "a remark names a file of root: {shown}"
     );
+
     let linked = cluster.dagmar(&["run", "--run-id", "linked"]);
     assert_eq!(linked.code, Some(1), "{linked:?}");
     assert!(linked.err.contains("Permission denied"), "{linked:?}");
+
     let secret = cluster.dagmar(&["run", "--run-id", "secret", "secret.yaml"]);
     assert_ne!(secret.code, Some(0), "{secret:?}");
     worker.signal(rustix::process::Signal::KILL);
@@ -310,12 +325,14 @@ fn commands_run_as_root_leave_files_owned_by_the_service() {
     let cluster = Cluster::with(IDLE_PIPELINE);
     assert_success(cluster.dagmar(&["run", "--detach"]));
     assert_success(cluster.dagmar(&["cluster", "backup", "file"]));
+
     let project = &cluster.project;
     let coordinator =
         |line: &[&str], data| project.dagmar(&[&["coordinator"], line, &["--data", data]].concat());
     let chown_to_service =
         |name| chown(project.path(name), Some(SERVICE), Some(SERVICE)).expect("as root");
     let check = |name| assert_eq!(foreign_entries(&project.path(name)), [] as [PathBuf; 0]);
+
     // The service owns the directory, and root has copied the certificate authority into it.
     copy_authority(project, "c", "old");
     chown_to_service("old");
@@ -326,21 +343,25 @@ fn commands_run_as_root_leave_files_owned_by_the_service() {
         assert_success(coordinator(&line, "old"));
         check("old");
     }
+
     assert_eq!(
         foreign_entries(&project.path("secret")).len(),
         1,
         "no link is followed"
     );
+
     // The service owns only the parent.
     fs::create_dir(project.path("srv")).expect("the directory can be written");
     chown_to_service("srv");
     assert_success(coordinator(&["init"], "srv/deep/new"));
+
     copy_authority(project, "c", "srv/copied");
     assert_success(coordinator(&["restore", "file"], "srv/copied"));
     assert_ne!(
         coordinator(&["restore", "file"], "srv/failed").code,
         Some(0)
     );
+
     check("srv");
     // The ownership of a directory that root uses is not changed.
     copy_authority(project, "c", "srv/private");

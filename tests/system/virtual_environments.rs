@@ -74,6 +74,7 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
             .count(),
         1
     );
+
     let record = project.run_log("first").expect("the run has a log");
     assert_eq!(record["parameters"]["name"], "tiny");
     let python_of = |step: &str| environment(&record, step)["python"].clone();
@@ -85,6 +86,7 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
         false,
         "the step does without the environment"
     );
+
     let mut shell = project.command(&["shell", "--in-place", "first/one"]);
     shell
         .env("HOME", project.path("home"))
@@ -103,6 +105,7 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
             project.remove(&format!("{library}/{python}/site-packages/tiny.py"));
         }
     }
+
     let rebuilt = run(&project, "mended");
     assert_eq!(rebuilt.code, Some(0), "{}", rebuilt.err);
     assert_eq!(
@@ -123,6 +126,7 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     );
     let newer = run(&project, "newer");
     assert_eq!(newer.code, Some(0), "{}", newer.err);
+
     let mut diff = project.command(&["diff", "again", "newer"]);
     diff.env("HOME", project.path("home"))
         .env_remove("XDG_CACHE_HOME");
@@ -136,6 +140,7 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     let other = run(&project, "other");
     assert_eq!(other.code, Some(1));
     assert!(other.err.contains("tiny==2.0"), "{}", other.err);
+
     project.remove("requirements.txt");
     let missing = run(&project, "missing");
     assert!(
@@ -228,6 +233,7 @@ fn a_reproduction_installs_the_recorded_versions_after_newer_ones_were_published
         &first,
         &["run", "--isolated", "--run-id", "old"],
     ));
+
     publish_tiny(&index, "1.1");
     assert_success(dagmar_with(
         &project,
@@ -300,6 +306,7 @@ fn uv_project() -> TestProject {
         );
         project.write(&format!("{dir}/pyproject.toml"), &text);
     }
+
     project.write("member/src/member.py", "");
     write_app(&project, "first");
     let locked = Command::new("uv")
@@ -327,6 +334,7 @@ fn with_a_uv_lock_each_step_imports_its_own_copy_of_the_project_from_one_environ
             "{log}"
         );
     }
+
     let run_log = project.run_log("third").expect("the run has a log");
     assert_eq!(
         environment(&run_log, "one")["python"]["packages"]["app"],
@@ -342,6 +350,7 @@ fn with_a_uv_lock_each_step_imports_its_own_copy_of_the_project_from_one_environ
         1,
         &[],
     );
+
     let log = project.dagmar(&["logs", "stale"]).out;
     assert!(log.contains("run `uv lock` to update it"), "{log}");
 }

@@ -67,6 +67,7 @@ fn measure() -> Result<()> {
         // Ours alone, for a profiler.
         return supervised(&sizes, &exec(true_argv));
     }
+
     let contenders: Vec<Contender<'_>> = vec![
         ("bare [/bin/true]", Box::new(|| bare(&sizes, true_argv))),
         ("xargs [/bin/true]", Box::new(|| xargs(&sizes))),
@@ -86,6 +87,7 @@ fn measure() -> Result<()> {
             timings.entry(index).or_default().push(time(tasks, run)?);
         }
     }
+
     println!(
         "{tasks} tasks, {rounds} rounds, {threads} threads, {} under way",
         sizes.window
@@ -105,6 +107,7 @@ fn measure() -> Result<()> {
             timings.wall_us, timings.cpu_us
         );
     }
+
     for (name, ours, other) in [
         ("xargs", 2, 1),
         ("bare", 2, 0),
@@ -225,6 +228,7 @@ fn supervised(sizes: &Sizes, function: &Function) -> Result<()> {
         ensure!(processes.run(&starts).is_empty(), "a trial did not start");
         Ok(())
     };
+
     start(sizes.window)?;
     while ended < sizes.tasks {
         let mut finished = 0;
@@ -238,6 +242,7 @@ fn supervised(sizes: &Sizes, function: &Function) -> Result<()> {
                 other => anyhow::bail!("{other:?}"),
             }
         }
+
         ended += finished;
         if finished > 0 {
             start(finished)?;

@@ -110,6 +110,7 @@ impl Cgroups {
                 .map_err(io::Error::other)?;
             host_max = host_max.min(limit);
         }
+
         let steps = match self.parents.version {
             CgroupVersion::V1 => &self.parents.pids,
             CgroupVersion::V2 => &self.parents.memory,
@@ -191,6 +192,7 @@ fn check_usable(cgroup: &Path) -> io::Result<()> {
     if Path::new("/run/systemd/system").exists() && !is_delegated {
         return refuse("is not delegated; run the worker in a systemd unit with `Delegate=yes`");
     }
+
     let controllers = read("cgroup.controllers")?;
     if !["memory", "pids"]
         .iter()
@@ -198,6 +200,7 @@ fn check_usable(cgroup: &Path) -> io::Result<()> {
     {
         return refuse("lacks the `memory` or the `pids` controller");
     }
+
     // Only the root of the hierarchy has no type, and it may have both processes and children.
     let own_pid = std::process::id().to_string();
     if read("cgroup.type").is_ok() && read(PROCESSES)?.lines().any(|pid| pid != own_pid) {
@@ -223,6 +226,7 @@ pub fn release() -> ExitCode {
         tree.extend(cgroup::children(parent));
         next += 1;
     }
+
     // Children first. One fails if its step has just ended, so only the service's result counts.
     let mut result = Ok(());
     for cgroup in tree.iter().rev() {
@@ -284,6 +288,7 @@ impl OwnCgroups {
                 Some(controller) => kind == "cgroup" && lists(options, controller),
                 None => kind == "cgroup2",
             };
+
             // A container mounts only its own part of the hierarchy.
             let mut fields = mount.split(' ').skip(3);
             let mounted_part = fields.next()?;

@@ -102,6 +102,7 @@ impl Confinement {
                     mount(source, target, libc::MS_BIND, c"")?;
                 }
             }
+
             let Some(ruleset) = &ruleset else {
                 return Ok(());
             };
@@ -118,6 +119,7 @@ impl Confinement {
             ruleset.restrict_self().or(Err(denied))?;
             Ok(())
         };
+
         // SAFETY: the closure only makes system calls; it neither allocates nor takes a lock.
         unsafe { command.pre_exec(confine) };
     }

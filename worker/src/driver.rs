@@ -452,6 +452,7 @@ impl WorkerDriver {
                 self.read(letter);
             }
         }
+
         self.take_failure()?;
         if now.boot >= self.next_check {
             self.next_check = now.boot + CHECK_INTERVAL;
@@ -555,6 +556,7 @@ impl WorkerDriver {
                 self.forward(id, input);
             }
         }
+
         if id.is_confined() {
             self.divide_caches(true);
         }
@@ -572,6 +574,7 @@ impl WorkerDriver {
                 tenant.open.insert(lease.fence);
             }
         }
+
         for (fence, task) in recovery
             .tasks
             .iter()
@@ -591,6 +594,7 @@ impl WorkerDriver {
             self.failure.get_or_insert((id.clone(), failure));
             return;
         }
+
         // It has started nothing, and the next trial tries again.
         let error = failure.describe(id);
         for fence in self
@@ -625,6 +629,7 @@ impl WorkerDriver {
         let Some(share) = source.cache_bytes_max().checked_div(count as u64) else {
             return;
         };
+
         for (id, tenant) in &mut self.tenants {
             let share = if is_in_use(id) { share } else { 0 };
             if tenant.cache_share.replace(share) != Some(share) {
@@ -658,6 +663,7 @@ impl WorkerDriver {
         let Some(tenant) = self.tenants.get(id) else {
             return;
         };
+
         for request in tenant
             .mailbox
             .withdraw(|request| matches!(request, Request::Run { .. }))
@@ -674,6 +680,7 @@ impl WorkerDriver {
         let Some(tenant) = self.tenants.get_mut(id) else {
             return;
         };
+
         // Before it has a supervisor, nothing says which processes are its own.
         if tenant.phase != Phase::Running {
             return;
@@ -689,6 +696,7 @@ impl WorkerDriver {
                 reason: StopCause::NotLeased,
             });
         }
+
         let Some(supervisor) = tenant.mailbox.supervisor() else {
             return;
         };
@@ -800,6 +808,7 @@ impl WorkerDriver {
         else {
             return self.inputs.push(AgentInput::ProcessNotStarted { fence });
         };
+
         let holds_resources = self.room.lease(fence, &start.task);
         tenant.open.insert(fence);
         tenant.send(Request::Run {

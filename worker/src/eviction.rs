@@ -40,6 +40,7 @@ impl Eviction {
             else {
                 continue;
             };
+
             // A signal for the worker alone lets its steps finish, and misses the supervisor.
             let check = || supervisor.has_pending_sigterm() && self.starts_with_supervisor();
             if outcome.status == TrialStatus::Succeeded
@@ -78,6 +79,7 @@ impl Eviction {
             ExitReason::Code(code) => *code == SIGNAL_EXIT_BASE + term,
             _ => return false,
         };
+
         self.starts_within(if is_term {
             SIGNAL_WINDOW
         } else {

@@ -20,6 +20,7 @@ fn main() -> ExitCode {
     if let Some(exit) = dagmar_worker::reexec::dispatch() {
         return exit;
     }
+
     let arguments = config::parse::<Arguments>(std::env::args_os());
     match daemon::run(arguments.unwrap_or_else(|error| error.exit()).worker) {
         Ok(()) => ExitCode::SUCCESS,

@@ -213,6 +213,7 @@ fn serve(
         } else {
             RETRY_INTERVAL
         };
+
         let first = match commands.recv_timeout(timeout) {
             Err(RecvTimeoutError::Disconnected) => return,
             first => first.ok(),
@@ -226,6 +227,7 @@ fn serve(
                 LockCommand::Withdraw(fence) => waiting.remove(&fence),
             };
         }
+
         let mut blockers = HashMap::new();
         for (fence, (mut request, start, callback)) in std::mem::take(&mut waiting) {
             match request.try_acquire(directories, Some(worker_dir)) {
@@ -294,6 +296,7 @@ impl Request {
                 return Err(deadlock_error(&self.claim.step, &holder));
             }
         };
+
         if self.published.is_none() {
             self.published = Some(registry.add(&self.claim, None).map_err(to_error)?);
         }

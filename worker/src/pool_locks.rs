@@ -57,6 +57,7 @@ pub fn occupancy(locks: &Path, pool: &PoolId) -> PoolOccupancy {
             slots.filter_map(|file| holder(&file)).collect(),
         )
     };
+
     let used = holders.len() as u32;
     holders.sort_unstable();
     holders.truncate(HOLDERS_LISTED_MAX);

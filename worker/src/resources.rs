@@ -41,6 +41,7 @@ pub fn with_overrides(overrides: Vec<(String, u64)>) -> (Vec<String>, Vec<(Strin
         gpus.extend(missing);
         gpus.truncate(usize::try_from(*count).unwrap_or(usize::MAX));
     }
+
     let mut totals: BTreeMap<String, u64> = detect_amounts(&gpus).into_iter().collect();
     totals.extend(overrides);
     (
@@ -77,11 +78,13 @@ pub fn parse_resource(text: &str) -> Result<(String, u64), String> {
             _ => RESOURCE_NAME_RULE.to_owned(),
         });
     }
+
     let number = if name == MEMORY {
         parse_bytes(amount)
     } else {
         amount.parse().ok()
     };
+
     let number = number.ok_or_else(|| match name {
         MEMORY => "memory needs a unit, such as memory=8GB".to_owned(),
         _ => "the amount must be an integer".to_owned(),

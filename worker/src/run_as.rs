@@ -119,6 +119,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     if let Some(confinement) = &rights.confinement {
         confinement.apply_to(&mut command);
     }
+
     if let Some(run_as) = rights.user.clone() {
         command.env_clear().envs(run_as.environment.iter().cloned());
         let has_own_umask = rights.confinement.is_some();
@@ -131,6 +132,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
         // SAFETY: the closure only makes system calls; it neither allocates nor takes a lock.
         unsafe { command.pre_exec(switch_user) };
     }
+
     // Last, because the child has all descriptors of the daemon until its exec.
     if let Some(&limit) = STEP_FILE_LIMIT.get() {
         // SAFETY: as above.
@@ -225,6 +227,7 @@ impl RunAs {
             }
             None => return Ok(None),
         };
+
         let run_as = run_as.map_err(|reason| Error::new(Code::Usage, reason))?;
         if run_as.uid == worker_uid.as_raw() {
             return Ok(None);
@@ -236,6 +239,7 @@ impl RunAs {
         let Some(inaccessible) = run_as.inaccessible_ancestor(data_dir) else {
             return Ok(Some(run_as));
         };
+
         let name = &run_as.name;
         let inaccessible = inaccessible.display();
         let message = format!("steps run as user `{name}`, who cannot access {inaccessible}");
@@ -299,6 +303,7 @@ impl RunAs {
                 }
                 continue;
             }
+
             levels.pop();
             let parent = levels
                 .last()
@@ -427,17 +432,20 @@ mod tests {
         fs::write(path("kept"), "").unwrap();
         std::os::unix::fs::symlink("../../kept", path("given/inner/link")).unwrap();
         let own = (rustix::process::geteuid(), rustix::process::getegid());
+
         // Only root can give files away; anybody else can give them to itself.
         let uid = if own.0.is_root() {
             61_999
         } else {
             own.0.as_raw()
         };
+
         let gid = if own.0.is_root() {
             61_999
         } else {
             own.1.as_raw()
         };
+
         let user = RunAs::new(uid, gid, "user");
         user.chown_tree(&path("given")).unwrap();
         let owner = |name: &str| path(name).symlink_metadata().unwrap().uid();
@@ -461,6 +469,7 @@ mod tests {
                 confinement: None,
             })
         };
+
         let uid = || current().map(|user| user.uid);
         let _outer = rights(1).enter();
         let inner = rights(2).enter();

@@ -102,6 +102,7 @@ fn receive(
             thread::sleep(RETRY_DELAY);
             continue;
         }
+
         let events: Vec<PollFlags> = watched.iter().map(PollFd::revents).collect();
         if events[0].contains(PollFlags::HUP) {
             return;
@@ -124,6 +125,7 @@ fn receive(
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(_) => thread::sleep(RETRY_DELAY),
         }
+
         if callers.len() > IDLE_CONNECTIONS_MAX
             && let Some(oldest) = callers.pop_front()
         {
@@ -153,6 +155,7 @@ impl Caller {
         } else {
             return true;
         };
+
         if let Err(refusal) = served {
             refusal.send(&self.stream);
         }
@@ -252,6 +255,7 @@ mod tests {
         caller.write_all(b"hel").unwrap();
         caller.write_all(b"lo\n").unwrap();
         assert_eq!(read_reply(&caller).unwrap(), "hello");
+
         for dropped in &idle[..=IDLE_CONNECTIONS_MAX] {
             assert_eq!(read_reply(dropped).unwrap(), json!({ "busy": true }));
         }

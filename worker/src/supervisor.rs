@@ -189,6 +189,7 @@ impl SupervisorClient {
                 "the supervisor does not persist across restarts",
             ));
         };
+
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let (_directory, socket) = short_socket_path(socket)?;
         let socket_end = UnixStream::connect(socket)?;
@@ -324,6 +325,7 @@ impl SupervisorClient {
         {
             warn!("the supervisor listener thread panicked");
         }
+
         let child = lock(&self.child).take();
         // After a clean exit no process is left, and a search of /proc takes milliseconds.
         if let Some(mut child) = child
@@ -344,6 +346,7 @@ impl Drop for SupervisorClient {
             self.join();
             return;
         }
+
         self.closing.store(true, Ordering::Relaxed);
         // At the end of the stream the supervisor kills its processes, then closes its side.
         let _ = self.socket.shutdown(Shutdown::Write);
@@ -417,6 +420,7 @@ impl OnDisconnect {
                 for_us: u64::try_from(wait.as_micros()).unwrap_or(u64::MAX - 1),
             },
         };
+
         let mut hello = RequestBatch::default();
         hello.push(&Request::Hello {
             on_close,
@@ -490,11 +494,13 @@ impl Reader {
             is_readable = self.dispatch(&mut frames, &mut listen);
             listen(SupervisorMessage::EndOfBatch);
         }
+
         if self.detaching.load(Ordering::Relaxed) {
             listen(SupervisorMessage::Detached);
             return;
         }
         let expected = self.closing.load(Ordering::Relaxed);
+
         // Once the supervisor is gone, its orphans are children of this process.
         let is_running = !expected && self.is_alive();
         if is_running && self.outlives_daemon {
@@ -502,17 +508,20 @@ impl Reader {
             listen(SupervisorMessage::Detached);
             return;
         }
+
         if !expected {
             warn!("the supervisor exited; killing its processes");
             // A supervisor that sends nonsense may still be running; closing the stream ends it.
             let _ = self.socket.shutdown(Shutdown::Both);
         }
+
         while matches!(self.socket.read(&mut [0; 4096]), Ok(1..)) {}
         if !expected {
             kill_all(SWEEP_TIMEOUT, |pid| {
                 is_marked(pid, &self.mark) || self.is_unmarked_orphan(pid)
             });
         }
+
         listen(SupervisorMessage::Closed {
             expected,
             was_ready: self.was_ready,
@@ -600,6 +609,7 @@ fn kill_all(timeout: Duration, is_target: impl Fn(u32) -> bool) -> usize {
                 procfs::kill(pid);
             }
         }
+
         // As subreaper we may have inherited some of them; reap those that have ended.
         for pid in killed.iter().copied().filter_map(procfs::to_pid) {
             let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);

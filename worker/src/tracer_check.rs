@@ -44,6 +44,7 @@ pub fn check() -> Result<(), Error> {
     if output.status.success() && saw_input {
         return Ok(());
     }
+
     let messages = String::from_utf8_lossy(&output.stderr);
     let doubts = observed.doubts.iter().map(ToString::to_string);
     Err(unavailable(

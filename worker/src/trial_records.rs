@@ -108,12 +108,14 @@ impl TrialRecords {
         let is_directory_synced = !leftovers.is_empty();
         let mut watermark = Watermark::new(path, mark.clone());
         watermark.reset()?;
+
         // Open trials of an earlier daemon must survive a power failure.
         let durability = if is_directory_synced {
             Durability::Full
         } else {
             Durability::None
         };
+
         let file = AtomicFile::write(path, &bytes, durability)?;
         Ok(TrialRecords {
             path: path.to_owned(),
@@ -194,6 +196,7 @@ impl TrialRecords {
             self.file.write_all_at(&self.buffer, self.length)?;
             self.length += self.buffer.len() as u64;
         }
+
         self.buffer.clear();
         self.is_urgent = false;
         Ok(())

@@ -133,6 +133,7 @@ impl VirtualEnvironment {
             let local = |line| LocalPackage::from_requirement(line, directory, is_copy);
             text.lines().filter_map(local).collect()
         };
+
         let is_exact = format.is_some() || text.contains("--hash");
         for package in &local {
             text += &package.fingerprint().map_err(|error| {
@@ -142,6 +143,7 @@ impl VirtualEnvironment {
                 )
             })?;
         }
+
         let links_project = local
             .iter()
             .any(|package| matches!(package.link, Some(PackageLink::Relative(_))));
@@ -163,6 +165,7 @@ impl VirtualEnvironment {
             links_project,
             is_built: false,
         };
+
         // The environment of the original run is reused if it still has the same versions.
         if let Some(pin) = pin.as_ref().filter(|pin| !environment.satisfies(pin)) {
             let version = pin.version.clone();
@@ -171,6 +174,7 @@ impl VirtualEnvironment {
                 dir_for(&[text, version.clone(), pin.requirements().join("\n")].join("\0"));
             environment.pin = Some(Pin { version, packages });
         }
+
         Ok(Self {
             is_built: environment.is_complete(),
             ..environment
@@ -242,6 +246,7 @@ impl VirtualEnvironment {
         else {
             return false;
         };
+
         let recorded: PackageHashes = serde_json::from_slice(&recorded).unwrap_or_default();
         let actual = integrity::hashes(&self.dir);
         let has_all = recorded
@@ -287,6 +292,7 @@ fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> 
             "too many included files; check for a circular include",
         ));
     }
+
     let content = read_text(file)?;
     for line in content.lines() {
         let mut words = line.split([' ', '=']).filter(|word| !word.is_empty());

@@ -68,6 +68,7 @@ pub fn xargs(tasks: u32, threads: usize) -> anyhow::Result<Option<Timed>> {
     let Ok(mut child) = child else {
         return Ok(None);
     };
+
     let numbers: String = (1..=tasks).map(|number| format!("{number}\n")).collect();
     let mut input = child.stdin.take().context("xargs has no stdin")?;
     input
@@ -78,6 +79,7 @@ pub fn xargs(tasks: u32, threads: usize) -> anyhow::Result<Option<Timed>> {
     if !status.success() {
         bail!("xargs failed: {status}");
     }
+
     Ok(Some(Timed {
         count: tasks,
         wall: started_at.elapsed(),

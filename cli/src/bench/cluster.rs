@@ -29,6 +29,7 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         );
         return Err(error.with_help("dagmar worker ls").into());
     }
+
     let work = shapes::workload(arguments.shape, arguments.function, arguments.tasks);
     let nodes = work.nodes;
     let measured = with_unique_name(submission(0, "bench", work))?;
@@ -57,6 +58,7 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
     } else {
         Vec::new()
     };
+
     let contention = large.map(|large| {
         let background = large
             .join()
@@ -115,6 +117,7 @@ fn wait(cluster: &dyn RunService, run: &RunId) -> anyhow::Result<()> {
             _ => {}
         }
     }
+
     let error = Error::new(
         Code::Unreachable,
         format!("lost the connection during {run}"),

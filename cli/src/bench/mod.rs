@@ -147,6 +147,7 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Bench
     )?;
     let nodes = work.nodes;
     let is_chain = arguments.shape == Shape::Chain;
+
     // Half of each baseline runs before the benchmark and half after it, to cancel out drift.
     let before = BaselineTimings::measure(arguments, threads)?;
     let measured = measure_embedded(directory, work, is_chain, arguments.concurrent)?;
@@ -203,6 +204,7 @@ impl BaselineTimings {
                 });
             }
         };
+
         let half = arguments.tasks.div_ceil(2);
         let spawn_loop = Some(baseline::spawn_loop(argv, half, threads)?);
         let xargs = match arguments.function {
@@ -276,6 +278,7 @@ fn measure_embedded(
     if status != RunStatus::Succeeded {
         bail!("the benchmark run ended with status {status:?}");
     }
+
     check_succeeded(&handle, number, nodes)?;
     let (_, memory_peak) = resident();
     let runs = embedded.runs();
@@ -284,6 +287,7 @@ fn measure_embedded(
     } else {
         Vec::new()
     };
+
     let concurrent_hops = match background.map(JoinHandle::join) {
         None => None,
         Some(Err(_)) => bail!("the second submission failed"),
@@ -292,6 +296,7 @@ fn measure_embedded(
             Some(concurrent_hops(&hops, started_at, &other)?)
         }
     };
+
     embedded.stop();
     if let Some(reason) = embedded.failure() {
         bail!("the engine failed: {reason}");
@@ -413,6 +418,7 @@ fn concurrent_hops(
             )
         })
     };
+
     let p50 = hop(0.5)?;
     let p99 = hop(0.99)?;
     let max = hop(1.0)?;

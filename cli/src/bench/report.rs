@@ -133,6 +133,7 @@ impl BenchReport {
                 format!("{}, run {run_id}", format_count(*workers as u64, "worker")),
             );
         }
+
         let mut ready = format!("after {:.3} s", self.submitted_s);
         if let Some(local) = &self.local {
             line(
@@ -141,6 +142,7 @@ impl BenchReport {
             );
             ready += &format!(", {:.0} bytes per step", local.bytes_per_node);
         }
+
         line("first step ready", ready);
         if let (Some(p50), Some(p99)) = (self.hop_p50_ms, self.hop_p99_ms) {
             line("hop", format!("{p50:.2} ms p50, {p99:.2} ms p99"));
@@ -164,6 +166,7 @@ impl BenchReport {
                 ),
             );
         }
+
         let Some(local) = &self.local else {
             return text;
         };

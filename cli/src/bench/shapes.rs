@@ -46,12 +46,14 @@ pub fn workload(shape: Shape, function: BenchFunction, tasks: u32) -> Workload {
             (NodeKind::Task(TaskNo(0)), Some(Function::Process(script)))
         }
     };
+
     let (sections, composites, parameters) = match shape {
         Shape::Wide => (vec![wide(kind, tasks)], Vec::new(), Vec::new()),
         Shape::Chain => (vec![chain(kind, tasks)], Vec::new(), Vec::new()),
         Shape::Layers => (vec![layers(kind, tasks)], Vec::new(), Vec::new()),
         Shape::Map => map(kind, tasks),
     };
+
     let graph = Graph {
         name: "bench".to_owned(),
         tasks: task.map(one_cpu).into_iter().collect(),
@@ -134,12 +136,14 @@ fn map(kind: NodeKind, tasks: u32) -> GraphParts {
         reducer: None,
         allowance: None,
     };
+
     // Build a single string: freed memory would hide the growth that is measured later.
     let mut items = "[".to_owned();
     for number in 0..tasks {
         let separator = if number == 0 { "" } else { ", " };
         items.extend([separator, &number.to_string()]);
     }
+
     items.push(']');
     let items = Value::from_raw_json(items);
     (

@@ -116,6 +116,7 @@ fn join(
         )
         .with_help("dagmar token create submitter --name NAME    on the coordinator's machine")
     };
+
     let given = GivenToken::find(token_file)?.ok_or_else(no_token)?;
     let token = given.join_token()?.ok_or_else(no_token)?;
     if token.role() == Some(Role::Worker) {
@@ -129,6 +130,7 @@ fn join(
                 ),
         );
     }
+
     let key = MemberKey::generate()?;
     let path = contexts::save_certificate(name, |path| {
         runtime()?.block_on(connection::join(endpoints, &token, &key, path))

@@ -64,6 +64,7 @@ pub fn execute(
         Some(OutcomeFilter::Denied) => v1::AuditOutcome::Denied,
         Some(OutcomeFilter::Failed) => v1::AuditOutcome::Failed,
     };
+
     let mut found = client.audit_records(v1::ListAuditRecordsRequest {
         start_time: arguments.since.map(timestamp),
         end_time: arguments.until.map(timestamp),
@@ -88,11 +89,13 @@ pub fn execute(
         OutputFormat::Table if found.records.is_empty() => session.hint("no matching records"),
         OutputFormat::Table => print_lines(audit::table(&found.records, &session.out))?,
     }
+
     for warning in &found.warnings {
         session
             .notices()
             .warn(format!("records are missing: {}", escaped(warning)));
     }
+
     if !found.next_page_token.is_empty() {
         session.hint("there are older records; --all shows them");
     }

@@ -121,6 +121,7 @@ fn create(
         (_, true) => BackfillFilter::Failed,
         _ => BackfillFilter::Unspecified,
     };
+
     let v1::CreateBackfillResponse {
         mut backfill,
         partitions,
@@ -137,6 +138,7 @@ fn create(
     for warning in warnings.iter() {
         session.notices().warn(warning);
     }
+
     let is_text = arguments.output == OutputFormat::Table;
     let mut exit = Exit::Success;
     let count = format_count(partitions.len() as u64, "partition");
@@ -148,6 +150,7 @@ fn create(
                 let name = escaped(&backfill.pipeline);
                 print_line(format!("started backfill {id} of {name}: {count}"))?;
             }
+
             if arguments.wait {
                 *backfill = wait(session, service, backfill.clone())?;
                 if is_text {
@@ -167,6 +170,7 @@ fn create(
             print_line(format!("would run {count}"))?;
         }
     }
+
     if !is_text {
         print_json(&json!({
             "backfill": backfill.as_ref().map(render::json),
@@ -232,6 +236,7 @@ fn report_end(session: &Session, backfill: &v1::Backfill) -> Exit {
     if backfill.failed == 0 {
         return Exit::Success;
     }
+
     let name = escaped(&backfill.pipeline);
     let range = render::range(backfill);
     session.hint(&format!(

@@ -32,6 +32,7 @@ pub fn execute(session: &Session, arguments: &CancelArguments) -> CommandResult 
         print_line(format!("{run} is being cancelled"))?;
         return Ok(Exit::Success);
     }
+
     // An interrupted run has ended by now, and may have failed before it was interrupted.
     let summary = session.service.summary(&run)?;
     print_line(end_line(&summary, &session.out))?;

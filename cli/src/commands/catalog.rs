@@ -156,6 +156,7 @@ fn select(
                 .with_help("name the step without an attempt: RUN/STEP"),
         );
     }
+
     Ok(artifacts::selector(
         &run,
         step.as_deref(),
@@ -205,6 +206,7 @@ fn list(
             is_first = false;
         }
     }
+
     match output {
         OutputFormat::Json => writeln!(out, "{}", if is_first { "[]" } else { "\n]" })?,
         OutputFormat::Table if is_first => session.hint("no artifacts"),
@@ -235,16 +237,19 @@ fn print_report(
             .notices()
             .warn(format!("skipped {count}; {message}: {details}"));
     }
+
     if output == OutputFormat::Json {
         let json =
             json!({ "files": files, "bytes": bytes, "unchanged": unchanged, "skipped": skipped });
         return Ok(print_json(&json)?);
     }
+
     let rest = if *unchanged > 0 {
         format!(" ({unchanged} up to date)")
     } else {
         String::new()
     };
+
     let files = format_count(*files, "file");
     let bytes = format_bytes(*bytes);
     Ok(print_line(format!("downloaded {files}, {bytes}{rest}"))?)
@@ -292,6 +297,7 @@ fn print_lineage(
             .notices()
             .warn("the lineage is incomplete: older runs were not searched".to_owned());
     }
+
     let name = display_path(file);
     if lineage.steps.is_empty()
         && lineage.other_versions.is_empty()
@@ -307,6 +313,7 @@ fn print_lineage(
         }
         return Err(error.into());
     }
+
     Ok(match output {
         OutputFormat::Json => print_json(&render_lineage::to_json(&lineage)),
         OutputFormat::Table => print_lines(render_lineage::lines(&name, &lineage, forward)),
@@ -323,6 +330,7 @@ fn lineage_request(
         forward,
         ..Default::default()
     };
+
     // Traces have paths without symbolic links.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let root = resolve(session.project.root());
@@ -356,6 +364,7 @@ fn paths(session: &Session, files: &[PathBuf], output: OutputFormat) -> Result<(
     let service = &*session.service;
     let catalog = session.directory()?.catalog()?;
     let digest = |file: &PathBuf| Digest::from_hex(file.to_str()?);
+
     // One request usually gets all hashes. If not, the loop below finds out which one is missing.
     match service.download_blobs(&Vec::from_iter(files.iter().filter_map(digest)), catalog) {
         Err(error) if error.code != Code::NotFound => return Err(error.into()),
@@ -376,6 +385,7 @@ fn paths(session: &Session, files: &[PathBuf], output: OutputFormat) -> Result<(
         })?;
         download::store_blob(service, blob, catalog)
     };
+
     let paths = files
         .iter()
         .map(|file| store(file).map(|path| path.display().to_string()));
@@ -408,6 +418,7 @@ fn collect_garbage(
             "files are kept {days} longer because a shared store does not record every use"
         ));
     }
+
     let verb = if dry_run { "would remove" } else { "removed" };
     match output {
         OutputFormat::Json => print_json(&json!({ "files": files, "bytes": bytes }))?,

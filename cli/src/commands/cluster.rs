@@ -126,6 +126,7 @@ pub fn execute(
             if let Some(next) = members.iter().find(may_lead).filter(|_| member.is_leader) {
                 client.transfer_leadership(next.replica_id)?;
             }
+
             client.remove_coordinator(member.replica_id)?;
             // A coordinator that never answered has no address.
             let name = if member.address.is_empty() {
@@ -148,6 +149,7 @@ pub fn execute(
                 .mode(0o600)
                 .clone();
             let mut new = options.open(file).map_err(write_error)?;
+
             // A failed backup must not leave a file that blocks the next one.
             let backup = client.backup(&mut |data| new.write_all(data));
             backup.inspect_err(|_| _ = std::fs::remove_file(file))?;
@@ -173,6 +175,7 @@ fn replace(
                 .with_help("stop that coordinator, then rerun the command"),
         );
     }
+
     let remaining: Vec<_> = members
         .iter()
         .filter(|member| member.replica_id != old.replica_id)
@@ -190,6 +193,7 @@ fn replace(
         let new = wait_until_voter(client, new)?.ok_or_else(|| not_a_voter_error(removed))?;
         return Ok(format!("{} has replaced {}", new.address, old.address));
     }
+
     let all: Vec<&str> = remaining.iter().map(|member| &*member.address).collect();
     let message = format!("{removed}; remaining coordinators: {}", all.join(", "));
     // With an odd number of members, the new one became a voter before this command.
@@ -219,6 +223,7 @@ fn find_new_member<'a>(
                 .with_detail("start it with --members and --store to add more coordinators")
                 .with_help("dagmar help high-availability");
         }
+
         let members = remaining.iter().map(|member| &*member.peer_address).chain([new]);
         let members = members.collect::<Vec<_>>().join(",");
         Error::new(Code::NotFound, format!("{new} has not joined yet")).with_help(format!(
@@ -265,6 +270,7 @@ fn status_lines(client: &Client, members: &[Coordinator]) -> Result<Vec<String>,
             format_reachable(members)
         ));
     }
+
     let disconnected = match status.disconnected_worker_count {
         0 => String::new(),
         disconnected => format!(", {disconnected} disconnected"),
@@ -334,6 +340,7 @@ mod tests {
             is_reachable,
             ..Default::default()
         };
+
         let with_third = |third| format_reachable(&[member(true, true), member(true, true), third]);
         assert_eq!(
             with_third(member(true, false)),
@@ -352,6 +359,7 @@ mod tests {
             replica_id: id << 48,
             ..Coordinator::default()
         };
+
         let members = [
             member("c1:7420", 1),
             member("c2:7420", 2),
@@ -363,6 +371,7 @@ mod tests {
             (Ok(1), Ok(1), Ok(3))
         );
         assert_eq!(found("c4").map_err(|error| error.code), Err(Code::NotFound));
+
         let several = found("c2").expect_err("there are two").report();
         assert!(several.contains("00020000, 00030000"), "{several}");
     }

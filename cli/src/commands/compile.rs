@@ -56,6 +56,7 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
         ..ParameterArguments::default()
     };
     let source = source::collect(session, "compile", arguments.file.as_deref(), &parameters)?;
+
     // Parameter values are supplied when the graph is run.
     let source = PipelineSource {
         is_graph_only: true,
@@ -78,6 +79,7 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
                 .into());
         }
     };
+
     files::replace(
         &session.project.root().join(output),
         &graph_file::seal(&compiled.graph),

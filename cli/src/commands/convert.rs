@@ -55,6 +55,7 @@ pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandRe
         for (mark, note) in notes {
             writeln!(out, "  {mark} {}", format_note(note))?;
         }
+
         if translated.is_empty() && unresolved.is_empty() {
             writeln!(out, "  nothing to change")?;
         }
@@ -64,6 +65,7 @@ pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandRe
             write(&targets[number], &conversion.text)?;
         }
     }
+
     out.flush()?;
     if arguments.output.is_none() {
         session.hint("no files were written; use -o DIRECTORY to write the converted files");
@@ -93,6 +95,7 @@ fn targets(dir: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
     {
         common_ancestor = common_ancestor.parent().unwrap_or(Path::new("/"));
     }
+
     let targets = absolute
         .iter()
         .map(|file| dir.join(file.strip_prefix(common_ancestor).unwrap_or(file)));

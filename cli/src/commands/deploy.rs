@@ -61,6 +61,7 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
     for warning in response.warnings.iter() {
         session.notices().warn(warning);
     }
+
     match arguments.output {
         OutputFormat::Json => print_json(&render::deployment_json(&response))?,
         OutputFormat::Table => {

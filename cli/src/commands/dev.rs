@@ -62,6 +62,7 @@ pub fn execute(session: &Session, arguments: &DevArguments) -> CommandResult {
     let Some(action) = &arguments.action else {
         return start(session, &cluster, arguments);
     };
+
     print_line(match action {
         DevAction::Kill { name, signal } => {
             format!(
@@ -106,6 +107,7 @@ fn start(session: &Session, cluster: &DevCluster, arguments: &DevArguments) -> C
         session.hint(&format!("to stop: {}", command("stop", arguments)));
         return Ok(Exit::Success);
     }
+
     session.hint("to stop: Ctrl-C");
     started.run_until_interrupted()?;
     Ok(Exit::Success)

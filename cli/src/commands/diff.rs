@@ -52,12 +52,14 @@ pub fn execute(session: &Session, arguments: &DiffArguments) -> CommandResult {
             }
         }
     }
+
     if diff.uncompared_step_count > 0 {
         let steps = format_count(diff.uncompared_step_count, "step");
         session
             .notices()
             .warn(format!("the undeclared files of {steps} were not compared"));
     }
+
     Ok(if diff.steps.is_empty() {
         Exit::Success
     } else {

@@ -74,12 +74,14 @@ pub fn execute(
         }
         _ => {}
     }
+
     let is_healthy = checks.iter().all(|(_, check)| check.is_ok());
     let exit = if is_healthy {
         Exit::Success
     } else {
         Exit::Failed
     };
+
     if arguments.output == OutputFormat::Json {
         let checks = checks.into_iter().map(|(name, check)| match check {
             Ok(result) => json!({ "name": name, "result": result }),
@@ -88,6 +90,7 @@ pub fn execute(
         print_json(&checks.collect())?;
         return Ok(exit);
     }
+
     let mut out = stdout();
     for (name, check) in checks {
         match check {
@@ -127,6 +130,7 @@ fn runs(session: &BaseSession) -> Check {
             .with_detail(first)
             .with_help("dagmar ls    lists the unreadable runs"));
     }
+
     let (runs, _) = list_runs(
         &*session.directory()?.service(),
         Default::default(),
@@ -202,6 +206,7 @@ fn cluster_status(cluster: &Client) -> Check {
         );
         return Err(Error::new(Code::Newer, message).with_help("upgrade the older of the two"));
     }
+
     let ready = status.ready_worker_count;
     let disconnected = status.disconnected_worker_count;
     let live_runs = status.live_run_count;
@@ -210,6 +215,7 @@ fn cluster_status(cluster: &Client) -> Check {
             .with_detail(format!("{} waiting", format_count(live_runs, "run")))
             .with_help("dagmar worker --join ADDRESS"));
     }
+
     let workers = format_count(ready.into(), "worker");
     Ok(format!(
         "{workers} connected, {disconnected} disconnected, {}",
@@ -230,6 +236,7 @@ fn coordinator_checks(results: &[v1::HealthCheck]) -> Vec<(&str, Check)> {
             let coordinators = format_count(results().count() as u64, "coordinator");
             lines.push((name, Ok(format!("passes on {coordinators}"))));
         }
+
         lines.extend(results().filter_map(|result| {
             let mut error = Error::from(result.error.clone()?);
             if !result.coordinator.is_empty() {

@@ -73,6 +73,7 @@ pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandRe
         );
         return follow::report(session, completion, FollowOptions::new(Verbosity::Normal));
     };
+
     if let Some(file) = &arguments.frames {
         run.write_frames(path, file)?;
         return Ok(Exit::Success);
@@ -81,6 +82,7 @@ pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandRe
         run.upload_frames(path, name)?;
         return Ok(Exit::Success);
     }
+
     if run.is_past_deadline() {
         let path = format_step_path(path);
         session.hint(&format!("{path} was not started: the run timed out"));
@@ -90,6 +92,7 @@ pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandRe
             Exit::Failed
         });
     }
+
     let node = run.execute_step(path, &print_output)?;
     let exit = report(session, arguments, &node);
     let is_final = node.status.has_ended() || run.is_past_deadline();
@@ -149,6 +152,7 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
         NodeStatus::Waiting => ("was stopped", Exit::Interrupted),
         _ => ("failed", Exit::Failed),
     };
+
     let last = node.attempts.last().filter(|_| exit != Exit::Success);
     let exit_reason = last.and_then(|last| last.reason).map(display::exit_reason);
     let reason = if reason.is_empty() {
@@ -156,10 +160,12 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
     } else {
         Some(reason.to_string())
     };
+
     let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
     let line = format!("{path} {outcome}{reason}");
     session.hint(&line);
     write_termination_message(arguments, &line);
+
     // A step that could not start has no output, and these lines say why.
     if let Some(last) = last.filter(|last| last.log.is_none() && !last.last_lines.is_empty()) {
         session.hint(last.last_lines.trim_end());

@@ -70,6 +70,7 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
     } else {
         GraphFormat::Mermaid
     };
+
     let format = arguments.output.unwrap_or(default);
     if arguments.timeline && !matches!(format, GraphFormat::Svg | GraphFormat::Html) {
         return Err(Error::new(
@@ -78,6 +79,7 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
         )
         .into());
     }
+
     let is_pipeline = |target: &str| target == source::STDIN || source::is_file(Path::new(target));
     let is_run = |target: &&str| arguments.timeline || !is_pipeline(target);
     if let Some(reference) = target.filter(is_run) {
@@ -167,6 +169,7 @@ fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Resul
     if rows.is_empty() && !path.is_empty() {
         return Err(no_such_step(run, path));
     }
+
     let mut start = summary.submitted_at;
     let mut end = summary.ended_at.unwrap_or_else(dagmar_daemon::clock::wall);
     if !path.is_empty() {
@@ -184,6 +187,7 @@ fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Resul
                 .unwrap_or(end);
         }
     }
+
     expand(
         service,
         run,
@@ -210,11 +214,13 @@ fn expand(
                 row.path.matches('.').count(),
             )
         };
+
         let collapsed = rows.iter().enumerate().filter(|(_, row)| is_collapsed(row));
         let next = collapsed.min_by_key(|(_, row)| order(row));
         let Some((index, row)) = next.filter(|_| rows.len() < ROWS_MAX) else {
             break;
         };
+
         expanded.push(row.path.clone());
         let path = row.path.to_string();
         let mut query = TimelineQuery {
@@ -246,6 +252,7 @@ fn write_report(
     html_report::summary(out, &summary, &run_log.record)?;
     html_report::reasons(out, &service.explain(run, None)?)?;
     html_report::diagram(out, "Timeline", &timeline(service, &summary, "")?)?;
+
     // A graph that is too large to draw is omitted.
     if let Ok(graph) = draw(&graph, run_log.entries) {
         html_report::diagram(out, "Steps", &graph)?;
@@ -281,6 +288,7 @@ fn write_output(
             break;
         }
     }
+
     for chunk in tail.finish() {
         printer.print(&chunk, &mut |_| {})?;
     }

@@ -112,6 +112,7 @@ fn topic_help(topic: &str) -> Result<String, Error> {
     {
         return Ok(guide.text.clone());
     }
+
     let explanations = dagmar_compiler::explain(topic);
     let explanations = explanations.iter().map(|it| explanation_help(topic, it));
     let mut parts: Vec<String> = command.into_iter().chain(explanations).collect();
@@ -121,6 +122,7 @@ fn topic_help(topic: &str) -> Result<String, Error> {
         parts.extend(related.map(|it| format!("See also: {}", search_result(it))));
         return Ok(parts.join("\n"));
     }
+
     match best {
         Some(best) if best.relevance == Relevance::Title => Ok(best.guide.text.clone()),
         Some(_) => Ok(matches

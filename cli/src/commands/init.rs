@@ -33,6 +33,7 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
     } else {
         format!("dagmar run {file}")
     };
+
     let new = OpenOptions::new().write(true).create_new(true).open(&path);
     let mut new = new.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => Error::new(
@@ -49,6 +50,7 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
         &schema,
         format!("{:#}\n", dagmar_compiler::schema()).as_bytes(),
     )?;
+
     // Editors resolve the schema path relative to the file.
     let is_in_root = path.parent() == Some(session.project.root());
     let relative = schema

@@ -47,6 +47,7 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
             return Ok(Exit::Success);
         }
     }
+
     let mut source = match source {
         Err(error) if error.code == Code::BadPipeline && arguments.output == OutputFormat::Json => {
             let file = arguments.file.as_deref().map(|file| file.to_string_lossy());
@@ -59,6 +60,7 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
         }
         source => source?,
     };
+
     source.is_graph_only = true;
     let file = source.file.display().to_string();
     let (diagnostics, steps) = match source.compile() {
@@ -68,6 +70,7 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
         }
         Err(diagnostics) => (diagnostics, None),
     };
+
     let mut out = stdout();
     match (arguments.output, steps) {
         (OutputFormat::Json, _) => {
@@ -81,6 +84,7 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
             writeln!(out, "{}: {steps}, no errors", escaped(&file))?;
         }
     }
+
     out.flush()?;
     Ok(if steps.is_some() {
         Exit::Success
@@ -100,6 +104,7 @@ fn print_services(session: &BaseSession, file: &std::path::Path) -> Result<(), F
     if diagnostics.has_errors() {
         return Err(Failure::Rejected(diagnostics));
     }
+
     let services = configuration.explain();
     let files: Vec<String> = source
         .files

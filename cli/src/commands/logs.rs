@@ -43,6 +43,7 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
         stop_at_step_end: true,
         ..LogQuery::default()
     };
+
     // Check the name first: a typo would otherwise show only when the run ends.
     if arguments.follow
         && let Some(path) = &target.path
@@ -54,11 +55,13 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     {
         check_exists(session, &target)?;
     }
+
     let interrupts = if arguments.follow {
         signals::listen()
     } else {
         crossbeam_channel::never()
     };
+
     let chunks = session.service.logs(&target.run, query)?;
     let mut has_output = false;
     let style = OutputStyle {
@@ -67,6 +70,7 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
         is_terminal: terminal::is_stdout_terminal(),
         keeps_redraws: arguments.raw,
     };
+
     // Output can be readable even if the run log is not.
     let replayed = replayed_output(session, &target).unwrap_or_default();
     let mode = if arguments.follow {
@@ -74,6 +78,7 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     } else {
         RedrawMode::Never
     };
+
     let mut printer = OutputPrinter::new(LiveWriter::new(terminal::data_stdout(), mode), style)
         .with_replayed(replayed.clone());
     loop {
@@ -97,6 +102,7 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
             printer.writer().draw(lines)?;
         }
     }
+
     printer.finish()?;
     if !has_output {
         check_exists(session, &target)?;
@@ -124,6 +130,7 @@ fn replayed_output(session: &Session, target: &RunTarget) -> Result<ReplayedOutp
     if !run_log.decode_graph()?.has_cached_tasks() {
         return Ok(replayed);
     }
+
     for_each_step(run_log.entries, |step| {
         if target
             .path

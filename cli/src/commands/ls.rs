@@ -94,6 +94,7 @@ fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>
     } else {
         DEFAULT_LIMIT
     };
+
     let (mut runs, has_more) = list_runs(service, query.clone(), limit)?;
     if has_more && query.admits(RunStatus::Running) {
         let live = ListRunsQuery {

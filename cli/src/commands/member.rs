@@ -92,6 +92,7 @@ pub fn execute(
         });
         changed.map(|changed| format!("{member}: {}", render::roles(&changed.roles)))
     };
+
     match action {
         MemberAction::Ls { output } => {
             let members = client.identities()?;

@@ -76,6 +76,7 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
             .with_help("-o svg    draws the series as a chart")
             .into());
     }
+
     let targets = select(session, arguments)?;
     let layout = Layout {
         has_runs: arguments.runs.len() != 1,
@@ -93,6 +94,7 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
     if format == MetricsFormat::Table && rows.len() <= CURVES_MAX && rows.iter().any(has_series) {
         rows = load(Some(TABLE_POINTS))?;
     }
+
     for row in rows.iter().filter(|row| !row.error.is_empty()) {
         let step = format!("{}/{}:{}", row.run, row.step, row.attempt);
         session.notices().warn(format!(
@@ -100,6 +102,7 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
             row.error
         ));
     }
+
     if format != MetricsFormat::Json {
         if rows.iter().all(|row| row.metrics.is_empty()) {
             return Err(no_metrics_error(&arguments.runs).into());
@@ -108,6 +111,7 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
             rows = metric_rows::merge_steps(rows);
         }
     }
+
     if let Some(name) = &arguments.sort {
         sort(&mut rows, name, arguments.desc)?;
     }
@@ -165,6 +169,7 @@ fn load_rows(
             response => response,
         }
     };
+
     let responses = targets.iter().map(load).collect::<Result<Vec<_>, _>>()?;
     let differs = |name: &&String| {
         let mut values = responses
@@ -173,6 +178,7 @@ fn load_rows(
         let first = values.next();
         values.any(|value| Some(value) != first)
     };
+
     let names = responses
         .iter()
         .flat_map(|response| response.parameters_json.keys());
@@ -186,6 +192,7 @@ fn load_rows(
         let mut rows: Vec<_> = rows
             .map(|it| MetricRow::new(&target.run, &parameters, it))
             .collect();
+
         // An item without metrics is listed if other items of its step have some, or if the user
         // has asked for a step that has none at all.
         let recording = rows
@@ -211,12 +218,14 @@ fn sort(rows: &mut [MetricRow], name: &str, is_descending: bool) -> Result<(), E
         let detail = format!("the names are {}", Vec::from_iter(names).join(", "));
         return Err(Error::new(Code::Usage, message).with_detail(detail));
     }
+
     let rank = |json: Option<&str>| match json.map(step_metrics::number) {
         Some(Some(number)) if !number.is_nan() => (0, number),
         Some(None) => (1, 0.0),
         Some(Some(_)) => (2, 0.0),
         None => (3, 0.0),
     };
+
     rows.sort_by(|a, b| {
         let a = a.value(name);
         let b = b.value(name);
@@ -227,6 +236,7 @@ fn sort(rows: &mut [MetricRow], name: &str, is_descending: bool) -> Result<(), E
         } else {
             Ordering::Equal
         };
+
         let order = number_a.total_cmp(&number_b).then(text);
         class_a.cmp(&class_b).then(if is_descending {
             order.reverse()

@@ -236,6 +236,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
     let Some(command) = &mut arguments.command else {
         return help::print_intro();
     };
+
     check_namespace(session, command, on)?;
     let bundle = take_bundle(command);
     let is_local = matches!(command.scope(), CommandScope::Directory);
@@ -244,6 +245,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         None if is_local => session.select(None, token_file),
         None => session.select(on, token_file),
     };
+
     match &*command {
         Command::Init(arguments) => init::execute(&with_runs()?, arguments),
         Command::Lint(arguments) => lint::execute(session, arguments),
@@ -428,6 +430,7 @@ fn take_bundle(command: &mut Command) -> Option<String> {
         Command::Ui(arguments) => arguments.run.as_mut()?,
         _ => return None,
     };
+
     let mut ends = reference
         .match_indices('/')
         .map(|(at, _)| at)

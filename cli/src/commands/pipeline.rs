@@ -114,6 +114,7 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
                         .map(|line| format!("  {}", escaped(line))),
                 );
             }
+
             let file = |it: &v1::Cause| json!({ "name": it.name, "text_diff": it.text_diff });
             let files: Vec<_> = diff.files.iter().map(file).collect();
             (json!({ "changes": diff.changes, "files": files }), lines)
@@ -156,6 +157,7 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
             (json!({ "name": name, "warnings": warnings }), vec![line])
         }
     };
+
     match arguments.output {
         OutputFormat::Json => print_json(&json)?,
         OutputFormat::Table => print_lines(lines)?,

@@ -36,6 +36,7 @@ pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
     else {
         return None;
     };
+
     let session = BaseSession::new(color, None).ok()?;
     let is_pipeline = source::is_file(&file) && source::function(&session, &file).is_none();
     is_pipeline.then(|| {
@@ -77,6 +78,7 @@ fn options() -> Vec<(String, String)> {
             .into_iter()
             .flat_map(|it| it.get_arguments())
     };
+
     let options = OPTIONS.iter().filter_map(|id| {
         let option = arguments().find(|argument| argument.get_id() == id)?;
         let short = option

@@ -87,6 +87,7 @@ impl ReproduceArguments {
             return Err(Error::new(Code::Usage, message)
                 .with_help("dagmar reproduce RUN    repeats one run as it was recorded"));
         }
+
         if self.runs.len() > 1 && self.run_id.is_some() {
             return Err(Error::new(Code::Usage, "--run-id cannot name several runs")
                 .with_help("omit --run-id"));
@@ -111,6 +112,7 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
             }
             Err(failure) => return Err(failure),
         };
+
         if arguments.output == ReportFormat::Table {
             print_lines(reproduction::lines(
                 &report,
@@ -120,6 +122,7 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
         }
         reports.push(report);
     }
+
     match (arguments.output, &reports[..]) {
         (ReportFormat::Table, [_]) => {}
         (ReportFormat::Table, _) => print_lines([reproduction::summary(&reports)])?,
@@ -129,6 +132,7 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
         (ReportFormat::Json, _) => print_json(&reports.iter().map(reproduction::json).collect())?,
         (ReportFormat::Markdown, _) => print_lines(reproduction::markdown(&reports))?,
     }
+
     let has = |verdict| reports.iter().any(|report| report.verdict() == verdict);
     Ok(if has(ReproductionVerdict::Different) {
         Exit::Failed
@@ -147,6 +151,7 @@ fn originals(session: &Session, arguments: &ReproduceArguments) -> Result<Vec<Ru
             .map(|run| session.resolve_run("reproduce", run))
             .collect();
     };
+
     let file = given_file(session, arguments)?;
     let builder = session.submission_builder();
     let runs = builder.last_runs(count.into(), arguments.pipeline.as_deref(), file.as_ref())?;
@@ -194,6 +199,7 @@ fn reproduce(
             runs_non_idempotent: arguments.run_non_idempotent,
         }
     };
+
     let request = ReproduceRequest {
         request: new_request_id()?,
         original: original.clone(),
@@ -214,6 +220,7 @@ fn reproduce(
     } else {
         "reproducing"
     };
+
     session.hint(&format!("{run}  {verb} {original}"));
     follow::report_start(session, &started);
     if follow::on_stderr(session, started)? == RunStatus::Cancelled {

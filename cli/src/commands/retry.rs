@@ -86,6 +86,7 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         graph: encoded,
         entries,
     } = run_log;
+
     // The process of a local run ends only after its last stream, so this drops it in any case.
     let earlier = arguments
         .logs
@@ -122,6 +123,7 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
     let Some(plan) = &started.plan else {
         return report_live_retry(&record, &options.selection);
     };
+
     let reused = render::plan::reused_steps(plan.reused_count);
     session
         .notices()
@@ -144,6 +146,7 @@ fn mark(
         }
         return Ok(None);
     };
+
     let steps = arguments
         .mark_succeeded
         .iter()

@@ -53,6 +53,7 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
     for warning in removed.warnings.iter() {
         session.notices().warn(warning);
     }
+
     if let retained @ 1.. = removed.retained_blob_count {
         let files = format_count(retained, "file");
         let verb = if retained == 1 { "was" } else { "were" };
@@ -61,6 +62,7 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
              files, run `dagmar catalog gc --older-than 0s` when no run is live"
         ));
     }
+
     match arguments.output {
         OutputFormat::Json => print_json(&json!({
             "run_ids": removed.run_ids,

@@ -107,6 +107,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     if let Some((name, inherited)) = deployed::of_earlier_run(session, arguments)? {
         return deployed::execute(session, &name, inherited, arguments);
     }
+
     match deployed::name(arguments) {
         Some(name) if has_key || !session.service.shares_working_tree() => {
             return deployed::execute(session, name, Default::default(), arguments);
@@ -118,6 +119,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         }
         _ => {}
     }
+
     let step = arguments.step.as_deref();
     let debug = arguments.debug;
     let builder = session.submission_builder().with_options(RunOptions {
@@ -139,6 +141,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
             (source, Some(recorded))
         }
     };
+
     let mut source = PipelineSource {
         is_traced: arguments.trace,
         ..source
@@ -148,12 +151,14 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         .map(Into::into)
         .or(source.scheduled_time);
     builder.load(&mut source)?;
+
     // A step also takes its own arguments, and the outputs of other steps.
     source.rejects_undeclared &= step.is_none();
     let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
     if builder.needs_export(&pipeline) && !arguments.dry_run {
         return export(session, &source, &pipeline, None, None, arguments.output);
     }
+
     let terminal = debug.then(terminal).transpose()?;
     if step.is_some() || debug {
         if !arguments.dry_run {
@@ -161,6 +166,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         }
         pipeline = builder.select_step(&source, pipeline, step, recorded_step)?;
     }
+
     // A single step declares no parameters, and only its output is of interest.
     let is_program = is_on_stdin(arguments) || source.python.is_some();
     let is_single = pipeline.is_inline && !is_program || step.is_some();
@@ -192,6 +198,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
             terminal,
         }
     };
+
     let reuse = use_cached.clone().map(ResultReuse::ValidResults);
     let started = session.service.submit(SubmitRequest {
         submission,
@@ -204,6 +211,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
             .notices()
             .info(format!("{}  reusing {reused} from {earlier}", started.run));
     }
+
     follow::report_start(session, &started);
     if arguments.detach {
         return follow::report_detached(session, &started.run, arguments.output);
@@ -211,6 +219,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     if verbosity == Verbosity::Normal && session.err.is_live {
         session.hint(&format!("{}  {description}", started.run));
     }
+
     let mut session = session.clone();
     // A step that is being debugged has exclusive use of the terminal.
     session.err.is_live &= !debug;
@@ -290,6 +299,7 @@ fn pipeline_source(
             .unwrap_or(Path::new(source::STDIN));
         return from_program(session, name, arguments);
     }
+
     let single = match &*arguments.command {
         [] => file.and_then(|file| source::function(session, file)),
         command => Some(single_command::command(command)),

@@ -81,6 +81,7 @@ fn install(
         source::locate(session, "schedule install", file)?,
         parameters,
     );
+
     // This shell's variables are not available to a scheduled run.
     source.environment.clear();
     source.is_template = true;
@@ -100,6 +101,7 @@ fn install(
                 .into(),
         );
     };
+
     let name = schedules::name_for(root, argument);
     let arguments = run_arguments(parameters);
     let hints = schedules::install(&name, root, &pipeline.context, &schedule, arguments)?;

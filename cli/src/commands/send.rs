@@ -53,6 +53,7 @@ pub fn execute(
     } else {
         ""
     };
+
     session.notices().info(format!(
         "{run}  continues on {cluster_name}: {reused}\n  earlier logs remain in this directory: \
          dagmar logs {run}{target}"

@@ -35,6 +35,7 @@ pub fn execute(session: &Session, arguments: &ShellArguments) -> CommandResult {
     let started = shell.start(&*session.service, local.directory()?)?;
     let run_ids = vec![started.run.to_string()];
     let exit = follow::to_end(&local, started, FollowOptions::silent())?;
+
     // The shell's run has values and files of the earlier run, which must not outlive that run. A
     // failed one is kept, because it says why no shell started.
     if exit != Exit::Failed {

@@ -56,6 +56,7 @@ pub fn execute(session: &Session, arguments: &ShowArguments) -> CommandResult {
         session.print_run_log(&target)?;
         return Ok(Exit::Success);
     }
+
     let lines = match tables(session, &target) {
         // The run's process exited in the middle of its response.
         Err(error) if error.code == Code::Unreachable => {
@@ -84,6 +85,7 @@ fn show_trace(session: &Session, target: &RunTarget, arguments: &ShowArguments) 
             .with_help(format!("dagmar show {} --trace", shell_quote(&name)))
             .into());
     }
+
     let blob = Trace::named_in(&step.outputs).ok_or_else(|| {
         Error::new(Code::NotFound, format!("{name} has no trace"))
             .with_detail("a task has one once it has finished with `cache: true` or `trace: true`")
@@ -162,12 +164,14 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
                 step_code = attempt
                     .and_then(|it| node.code_identity(context, &context.code_identities, it));
             }
+
             failures.push(&entry);
             metrics.push(&entry);
             steps.push(&entry);
             Ok::<(), Error>(())
         })?;
     }
+
     filter.check_found(run)?;
     let details = target
         .path
@@ -200,6 +204,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
             display::format_eta(eta, clock::wall())
         ));
     }
+
     lines.push(String::new());
     let needs_graph = steps.has_composites() || target.path.is_some();
     let graph = needs_graph.then(|| decode(&run_log.graph).ok()).flatten();
@@ -209,6 +214,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         lines.extend(description.lines().map(escaped));
         lines.push(String::new());
     }
+
     lines.extend(steps.lines(index.as_ref(), screen));
     lines.extend(attempts);
     if matches!(state, RunState::AwaitingApproval | RunState::Paused) {
@@ -217,6 +223,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     if let Some(found) = details.environment.filter(|it| !it.system.is_empty()) {
         lines.extend([String::new(), environment::summary(&found)]);
     }
+
     if metrics.needs_logs() {
         let path = format_step_path(target.path.as_deref().unwrap_or_default());
         let request = v1::GetMetricsRequest {
@@ -228,6 +235,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         let response = session.service.metrics(&request).and_then(collect_metrics);
         metrics.add_from_logs(&response.unwrap_or_default().attempts);
     }
+
     lines.extend(metrics.lines());
     let retry = retry_hint(run, summary.status, failures.first_unknown_step());
     let bundle = session.bundle.as_ref().map(|bundle| bundle.file.as_str());
@@ -242,6 +250,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         }
         (_, retry) => Vec::from_iter(retry),
     };
+
     if !next.is_empty() {
         lines.push(String::new());
         lines.extend(next);

@@ -134,6 +134,7 @@ pub fn execute(
             } else {
                 Target::Name(name.clone())
             };
+
             client.revoke(v1::RevokeRequest {
                 target: Some(target),
             })?;
@@ -179,6 +180,7 @@ fn create(
         } else {
             address.to_string()
         };
+
         print_line(format!(
             "echo {} | {} --token-file -",
             created.token,
@@ -189,16 +191,19 @@ fn create(
         } else {
             "other"
         };
+
         let within = if hours == 1 {
             "hour".to_owned()
         } else {
             format!("{hours} hours")
         };
+
         let times = if uses == 1 {
             "once".to_owned()
         } else {
             format!("{uses} times")
         };
+
         session.hint(&format!(
             "run this command on the {machine} machine within the next {within}; it can be used {times}"
         ));
@@ -217,6 +222,7 @@ impl CreateArguments {
         } else {
             self.hours * HOUR
         };
+
         let labels = self
             .label
             .iter()

@@ -51,6 +51,7 @@ pub fn execute(session: &Session, arguments: &TopArguments) -> CommandResult {
         print_lines(lines(session)?)?;
         return Ok(Exit::Success);
     }
+
     let terminal = TerminalGuard::change(read_keys_without_blocking);
     loop {
         let lines = lines(session)?;

@@ -42,10 +42,12 @@ pub fn execute(session: &Session, arguments: &UiArguments) -> CommandResult {
     } else {
         open_browser(&link, server.address.port())
     };
+
     if redirect.is_none() {
         session.hint("open this URL in a browser on this machine");
     }
     session.hint("press Ctrl-C to stop the web UI; runs are not affected");
+
     // An error means that no signal handler is installed; the default action then ends the process.
     let _ = interrupts.recv();
     server.shutdown();
@@ -62,6 +64,7 @@ fn open_browser(link: &str, port: u16) -> Option<Redirect> {
     } else {
         has_display.then_some("xdg-open")?
     };
+
     let redirect = Redirect::write(link, port);
     let redirect = redirect
         .inspect_err(|error| tracing::warn!("{error}"))

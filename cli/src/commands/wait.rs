@@ -42,6 +42,7 @@ pub fn execute(session: &Session, arguments: &WaitArguments) -> CommandResult {
         format: arguments.output,
         has_result: true,
     };
+
     // Resolve all names first, so that a typo is not reported only after a long wait.
     let runs = arguments
         .runs

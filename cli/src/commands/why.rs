@@ -46,6 +46,7 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     {
         return Err(no_such_step(&target.run, path).into());
     }
+
     let state = session.service.summary(&target.run)?.state();
     let mut out = stdout();
     if arguments.output == OutputFormat::Json {
@@ -125,6 +126,7 @@ fn explain_cache(session: &Session, target: &RunTarget, output: OutputFormat) ->
             None => "not cached: the step does not set `cache: true`",
         }
     };
+
     let (summary, details) = match &status {
         Some(status) => status.explain(),
         None => (without_status().to_owned(), Vec::new()),

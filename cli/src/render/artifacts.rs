@@ -29,6 +29,7 @@ impl Files {
         let Some(attempt) = node.attempts.last() else {
             return;
         };
+
         // The step may have selected only some files of a directory.
         let inputs = list_files(&attempt.parameters, "from ");
         let put = list_files(&node.outputs, "");
@@ -36,6 +37,7 @@ impl Files {
         if inputs.is_empty() && put.is_empty() && unstored.is_empty() {
             return;
         }
+
         if self.rows.len() < STEPS_MAX && self.limit.admits(&node.path) {
             self.rows.push([path.to_owned(), put, inputs, unstored]);
         } else {
@@ -51,6 +53,7 @@ impl Files {
         for row in self.rows {
             table.row(row.iter().map(|text| Cell::plain(text)).collect());
         }
+
         let mut lines = vec![String::new()];
         lines.extend(table.lines(screen));
         if self.omitted > 0 {
@@ -78,6 +81,7 @@ fn list_files(entries: &[(Arc<str>, Value)], tree_prefix: &str) -> String {
         };
         format!("{prefix}{}", escaped(&display::format_artifact(artifact)))
     };
+
     let names: Vec<String> = files.iter().take(LISTED_MAX).map(describe).collect();
     match files.len() - names.len() {
         0 => names.join(", "),

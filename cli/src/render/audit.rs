@@ -32,6 +32,7 @@ pub fn table(records: &[v1::AuditRecord], screen: &Screen) -> Vec<String> {
         let cell = |text: &str| Cell::plain(&escaped(non_empty(text).unwrap_or("-")));
         table.row(cells.into_iter().map(cell).collect());
     }
+
     // The details are what people search for, so they are never cut off.
     table.lines(&Screen {
         width: usize::MAX,

@@ -82,6 +82,7 @@ impl CacheReport {
                 lookups.add(&status, count);
             }
         }
+
         let CacheStatus::Miss {
             not_stored: Some(reason),
             ..
@@ -89,6 +90,7 @@ impl CacheReport {
         else {
             return;
         };
+
         let name = wildcard.map_or_else(|| step_name(path), |name| escaped(&name));
         if self.not_stored.iter().any(|step| step.name == name) {
             return;
@@ -116,6 +118,7 @@ impl CacheReport {
         for (name, lookups) in &self.repeated {
             lines.push(format!("         {}: {lookups}", escaped(name)));
         }
+
         for NotStored {
             name,
             path,
@@ -136,6 +139,7 @@ impl CacheReport {
                 ));
             }
         }
+
         lines.extend(
             self.has_omitted
                 .then(|| format!("more steps were not cached: dagmar show {run}")),

@@ -64,11 +64,13 @@ pub fn row(artifact: &v1::Artifact, with_hashes: bool) -> String {
     } else if kind == ArtifactKind::Object {
         name += "  (Python object)";
     }
+
     let size = if kind == ArtifactKind::Link {
         String::new()
     } else {
         format_bytes(artifact.size)
     };
+
     let second = match kind {
         _ if with_hashes => format!("{:.12}", artifact.sha256),
         ArtifactKind::Directory => artifact.file_count.to_string(),
@@ -105,6 +107,7 @@ pub fn artifact_json(artifact: &v1::Artifact) -> Json {
         ArtifactKind::Object => ("object", "executable", json!(false)),
         _ => ("file", "executable", json!(artifact.executable)),
     };
+
     let mut json = json!({ "path": artifact.path, "type": kind, "size": artifact.size });
     json[key] = value;
     for (key, text) in [("sha256", &artifact.sha256), ("url", &artifact.url)] {
@@ -112,6 +115,7 @@ pub fn artifact_json(artifact: &v1::Artifact) -> Json {
             json[key] = json!(text);
         }
     }
+
     if artifact.hash_only {
         json["hash_only"] = json!(true);
     }

@@ -19,6 +19,7 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
         } else {
             NO_STORE
         };
+
         table.row(vec![
             Cell::plain(&escaped(address)),
             Cell::marked(if member.is_reachable {
@@ -30,6 +31,7 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
             Cell::plain(&id_text(member)[..8]),
         ]);
     }
+
     let faulty = members
         .iter()
         .filter(|member| !member.store_error.is_empty());

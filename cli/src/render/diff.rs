@@ -25,23 +25,27 @@ pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
     {
         lines.extend([String::new(), "no recorded input differs".to_owned()]);
     }
+
     add_causes(&mut lines, "caused by", diff, Relevance::Input);
     add_causes(&mut lines, "possible causes", diff, Relevance::Candidate);
     for step in &diff.steps {
         lines.extend([String::new(), escaped(&step.path)]);
         lines.extend(step.differences.iter().map(line));
     }
+
     if diff.omitted_step_count > 0 {
         lines.extend([
             String::new(),
             format!("and {} more steps", diff.omitted_step_count),
         ]);
     }
+
     let heading = if first.is_some() {
         "other differences"
     } else {
         "inputs that differ"
     };
+
     add_causes(&mut lines, heading, diff, Relevance::Unrelated);
     if diff.omitted_cause_count > 0 {
         lines.extend([
@@ -66,6 +70,7 @@ fn add_causes(
     if causes.peek().is_some() {
         lines.extend([String::new(), heading.to_owned()]);
     }
+
     for cause in causes.by_ref().take(CAUSES_MAX) {
         let is_elsewhere = diff
             .steps
@@ -78,6 +83,7 @@ fn add_causes(
         } else {
             String::new()
         };
+
         lines.push(cause_line(cause) + &place);
         let mut text = cause.text_diff.lines();
         lines.extend(
@@ -89,6 +95,7 @@ fn add_causes(
             lines.push(format!("    and {more} more lines"));
         }
     }
+
     if let more @ 1.. = causes.count() {
         lines.push(format!("  and {more} more"));
     }
@@ -126,6 +133,7 @@ pub fn to_json(diff: &DiffRunsResponse) -> Json {
                 json!(text)
             }
         };
+
         let mut json = difference(&cause.difference.clone().unwrap_or_default());
         json["kind"] = label(cause.kind().as_str_name(), "CAUSE_KIND_");
         json["relevance"] = label(cause.relevance().as_str_name(), "RELEVANCE_");
@@ -134,6 +142,7 @@ pub fn to_json(diff: &DiffRunsResponse) -> Json {
         json["text_diff"] = text(&cause.text_diff);
         json
     };
+
     let steps = diff.steps.iter().map(|step| {
         let differences = Json::from_iter(step.differences.iter().map(difference));
         json!({ "path": step.path, "differences": differences })

@@ -13,6 +13,7 @@ pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {
     if !error.location.is_empty() {
         lines.push(format!("  --> {}", escaped(&error.location)));
     }
+
     lines.extend(
         error
             .details

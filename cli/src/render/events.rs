@@ -57,6 +57,7 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
         message(&mut line, &ended.last_line);
         return Some(line);
     }
+
     let label = match step.status {
         NodeStatus::Waiting if !step.reason.is_empty() => "WAITING",
         NodeStatus::Waiting | NodeStatus::Ready => return None,
@@ -71,6 +72,7 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
         NodeStatus::Skipped => "SKIPPED",
         NodeStatus::Cancelled => "CANCELLED",
     };
+
     let mut line = format!("{time} {run} {path} {label}");
     message(&mut line, &step.reason);
     Some(line)

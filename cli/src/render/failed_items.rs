@@ -41,11 +41,13 @@ impl FailedItems {
         if change.status != NodeStatus::Failed {
             return;
         }
+
         let seen = self.seen.entry(step.to_owned()).or_default();
         // A composite fails because of a step inside, which is already listed.
         if seen.len() > LISTED_MAX || seen.iter().any(|path| is_below(path, &change.path)) {
             return;
         }
+
         seen.push(change.path.clone());
         self.pending.push(if seen.len() > LISTED_MAX {
             Entry::LimitReached {
@@ -79,6 +81,7 @@ fn failure_line(change: &StepChange, screen: &Screen) -> String {
         (None, "") => "failed".to_owned(),
         (None, reason) => escaped(reason),
     };
+
     if change.attempt > 1 {
         cause += &format!(", attempt {}", change.attempt);
     }
@@ -88,6 +91,7 @@ fn failure_line(change: &StepChange, screen: &Screen) -> String {
         .saturating_sub(width(&cause) + 2)
         .max(line.available / 2);
     let mut name = short_name(&change.path, name_width);
+
     // An item that equals its index adds nothing.
     if !change.item.is_empty() && change.path.rsplit('.').nth(1) != Some(&*change.item) {
         let with_item = format!("{name} ({})", item_text(&change.item));
@@ -95,6 +99,7 @@ fn failure_line(change: &StepChange, screen: &Screen) -> String {
             name = with_item;
         }
     }
+
     line.push(Style::new(), &format!("{name}  {cause}"));
     let last_line = attempt.map_or("", |attempt| attempt.last_line.trim());
     if !last_line.is_empty() && line.available >= LOG_WIDTH_MIN {
@@ -155,6 +160,7 @@ mod tests {
             reason: reason.into(),
             ..failed(path)
         };
+
         let changes = [
             StepChange {
                 status: NodeStatus::Ready,

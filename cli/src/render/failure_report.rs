@@ -56,6 +56,7 @@ impl Failures {
                 is_allowed: true,
             });
         }
+
         let mut found = Vec::new();
         self.finder.push(entry, &mut |failure| found.push(failure));
         for failure in found {
@@ -69,11 +70,13 @@ impl Failures {
         let Some(slot) = free.or_else(|| self.slot_for(&failure.node.path)) else {
             return;
         };
+
         let is_allowed = failure.is_tolerated();
         let mut items = Items::default();
         for (frame, _) in failure.frames {
             items.push(&RunLogEntry::Frame(frame));
         }
+
         let step = NamedStep {
             name: items.name(&failure.node.path),
             node: failure.node,
@@ -128,6 +131,7 @@ impl Failures {
         if let Some(failure) = self.finder.finish() {
             self.add(failure);
         }
+
         // What has failed the run comes first.
         self.shown.sort_by_key(|failure| failure.is_allowed);
         let Some(first) = self.shown.first() else {
@@ -143,6 +147,7 @@ impl Failures {
             lines.push(headline(failure, screen.width));
             lines.extend(tail(output, share));
         }
+
         let more = self.count.saturating_sub(self.shown.len() as u64);
         if more > 0 {
             lines.push(format!(
@@ -150,6 +155,7 @@ impl Failures {
                 display::format_count(more, "more failed step")
             ));
         }
+
         lines.extend(
             self.first_tolerant
                 .iter()
@@ -216,6 +222,7 @@ fn headline(NamedStep { name, node, .. }: &NamedStep, width: usize) -> String {
             width,
         )
     };
+
     let reason_text = escaped(&display::failure_reason(node));
     let Some(last) = node.attempts.last() else {
         return line(&reason_text, "");
@@ -224,6 +231,7 @@ fn headline(NamedStep { name, node, .. }: &NamedStep, width: usize) -> String {
     if last.number > 1 {
         details.push(format!("attempt {}", last.number));
     }
+
     let after = display::format_attempt_duration(last.status, last.duration)
         .map(|duration| format!("after {duration}"));
     let worker = escaped(&last.worker);
@@ -232,6 +240,7 @@ fn headline(NamedStep { name, node, .. }: &NamedStep, width: usize) -> String {
     } else {
         Some(format!("on {worker}"))
     };
+
     let ending: Vec<String> = after.into_iter().chain(on).collect();
     details.push(ending.join(" "));
     details.retain(|detail| !detail.is_empty());
@@ -342,6 +351,7 @@ mod tests {
                 ..dagmar_fixtures::node(path, NodeStatus::Failed)
             })
         };
+
         let mut entries: Vec<_> = (0..9)
             .map(|item| failed(&format!("prepare-data.{item}.download-the-archive")))
             .collect();
@@ -434,6 +444,7 @@ mod tests {
             let node = dagmar_fixtures::node(path, NodeStatus::Failed);
             RunLogEntry::Node(NodeRecord { attempts, ..node })
         };
+
         let output = |entries: &[RunLogEntry]| -> Vec<String> {
             let lines = rendered(entries, Screen::plain());
             lines
@@ -442,11 +453,13 @@ mod tests {
                 .map(str::to_owned)
                 .collect()
         };
+
         let mut entries = vec![failed("a", 9), failed("b", 1), failed("c", 9)];
         assert_eq!(
             output(&entries),
             ["a 7", "a 8", "a 9", "b 1", "c 7", "c 8", "c 9"]
         );
+
         entries.extend([failed("d", 9), failed("e", 9)]);
         assert_eq!(output(&entries), ["a 9", "b 1", "c 9", "d 9", "e 9"]);
     }

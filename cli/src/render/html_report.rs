@@ -64,6 +64,7 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
         let duration = Span(u64::try_from(ended.0 - run.submitted_at.0).unwrap_or_default());
         rows.push(("duration".to_owned(), format_span_short(duration)));
     }
+
     let parameters = record
         .initial_parameters
         .iter()

@@ -24,6 +24,7 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
         } else {
             "wrote"
         };
+
         let outputs = step
             .outputs
             .iter()
@@ -37,16 +38,19 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
         } else {
             lines.extend(outputs.chain(inputs).chain(code(step)));
         }
+
         if step.omitted_item_count > 0 {
             lines.push(format!("  and {} more", step.omitted_item_count));
         }
     }
+
     if !lineage.other_producers.is_empty() {
         lines.extend([
             String::new(),
             format!("also produced by {}", list(&lineage.other_producers)),
         ]);
     }
+
     if !lineage.other_versions.is_empty() {
         lines.extend([String::new(), format!("other versions of {name}")]);
         let versions = lineage.other_versions.iter();
@@ -54,6 +58,7 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
             versions.map(|it| format!("  {:.8}  read by {}/{}", it.sha256, it.run_id, it.step)),
         );
     }
+
     if !lineage.untraced_runs.is_empty() {
         let runs = list(&lineage.untraced_runs);
         lines.extend([
@@ -100,6 +105,7 @@ fn describe(item: &v1::LineageItem) -> String {
         None if item.value.is_empty() => {}
         None => parts.push(truncate(&item.value, VALUE_WIDTH_MAX)),
     }
+
     if !item.producers.is_empty() {
         parts.push(format!("from {}", item.producers.join(", ")));
     }
@@ -149,6 +155,7 @@ pub fn to_json(lineage: &v1::GetLineageResponse) -> Json {
             json!(text)
         }
     };
+
     let item = |item: &v1::LineageItem| {
         let kind = item
             .kind()
@@ -162,6 +169,7 @@ pub fn to_json(lineage: &v1::GetLineageResponse) -> Json {
             "producers": item.producers,
         })
     };
+
     let step = |step: &v1::LineageStep| {
         json!({
             "run_id": step.run_id,
@@ -176,6 +184,7 @@ pub fn to_json(lineage: &v1::GetLineageResponse) -> Json {
             "omitted_items": step.omitted_item_count,
         })
     };
+
     let version =
         |it: &v1::FileVersion| json!({ "run_id": it.run_id, "step": it.step, "sha256": it.sha256 });
     json!({

@@ -102,6 +102,7 @@ mod tests {
                 status,
             }));
         };
+
         enter(&mut items, "a.0", "south");
         enter(&mut items, "a.1", "north");
         enter(&mut items, "a.1.b.11", "x\u{1b}.csv");
@@ -111,6 +112,7 @@ mod tests {
         );
         assert_eq!(items.name("a.1.c"), "a[1].c (north)");
         assert_eq!(items.name("a"), "a");
+
         enter(&mut items, "n.3", "3");
         assert_eq!(items.name("n.3.w"), "n[3].w");
     }

@@ -22,6 +22,7 @@ pub fn table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String> {
             Some(labels) if labels.is_empty() => format!("{}; no labels", roles(&member.roles)),
             Some(labels) => format!("{}; {}", roles(&member.roles), labels.join(" ")),
         };
+
         let cells = [
             &member.name,
             &member.id,
@@ -45,6 +46,7 @@ pub fn roles(grants: &[v1::RoleGrant]) -> String {
             NamespaceSet::Only(_) => format!("{} in {}", role_name(grant), grant.namespace),
         }
     };
+
     if grants.is_empty() {
         return "no role".to_owned();
     }

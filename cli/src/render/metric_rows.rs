@@ -123,6 +123,7 @@ pub fn merge_steps(rows: Vec<MetricRow>) -> Vec<MetricRow> {
                     .keys()
                     .all(|name| !other.metrics.contains_key(name))
         };
+
         let same_run = merged
             .iter_mut()
             .rev()
@@ -149,6 +150,7 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
     if layout.has_runs {
         columns.push(column("RUN", &|row| Some(row.run.clone())));
     }
+
     columns.push(column("STEP", &|row| {
         Some(escaped(&row.step_label(layout)))
     }));
@@ -159,6 +161,7 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
     for name in input_names(rows) {
         columns.push(column(name, &|row| row.input(name).map(value)));
     }
+
     for name in metric_names(rows) {
         columns.push(column(name, &|row| {
             row.metrics.get(name).map(|it| value(&it.last_json))
@@ -169,6 +172,7 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
             Some(curve.unwrap_or_else(|| format!("(of {})", metric.count)))
         }));
     }
+
     let mut lines = vec![String::new(); rows.len() + 1];
     for cells in columns {
         let Some(widest @ 1..) = cells.iter().map(|cell| width(cell)).max() else {
@@ -178,6 +182,7 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
             line.push_str(&padded(&cell, widest + 2));
         }
     }
+
     lines
         .iter()
         .map(|line| line.trim_end().to_owned())
@@ -218,11 +223,13 @@ fn sparkline(metric: &v1::Metric) -> Option<String> {
             *count = *count + 1;
         }
     }
+
     let mean = |(sum, count): (f64, u32)| (count > 0).then(|| sum / f64::from(count));
     let means: Vec<Option<f64>> = parts.into_iter().map(mean).collect();
     let low = means.iter().flatten().copied().reduce(f64::min)?;
     let high = means.iter().flatten().copied().reduce(f64::max)?;
     let top = (SPARKLINE_LEVELS.len() - 1) as f64;
+
     // A flat series gives NaN, which converts to 0.
     let level = |mean: f64| ((mean - low) / (high - low) * top).round().clamp(0.0, top) as usize;
     let bar = |mean: Option<f64>| mean.map_or('·', |mean| SPARKLINE_LEVELS[level(mean)]);
@@ -246,6 +253,7 @@ pub fn write_json(
         if layout.has_runs {
             write_values(&mut json, "parameters", row.parameters.iter())?;
         }
+
         write_values(&mut json, "arguments", row.arguments.iter())?;
         write_values(
             &mut json,
@@ -308,12 +316,14 @@ pub fn panels(rows: &[MetricRow], layout: Layout) -> Vec<MetricPanel> {
         (true, _) => format!("{}/{}", row.run, row.step_label(layout)),
         (false, _) => row.step_label(layout),
     };
+
     let point = |point: &v1::MetricPoint| {
         Some((
             point.step.map_or(point.index as f64, |step| step as f64),
             finite(point)?,
         ))
     };
+
     let panel = |name: &String| {
         let curves = rows.iter().filter_map(|row| {
             let points: Vec<_> = row
@@ -344,6 +354,7 @@ mod tests {
             value_json: (*json).to_owned(),
             ..v1::MetricPoint::default()
         };
+
         let metric = v1::Metric {
             name: name.to_owned(),
             last_json: (*values.last().unwrap()).to_owned(),

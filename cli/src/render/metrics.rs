@@ -47,6 +47,7 @@ impl Metrics {
                 .collect::<Vec<_>>();
             return self.add(&node.path, self.items.name(&node.path), text.join("  "));
         }
+
         let has_no_outcome = node.attempts.last().is_some_and(|last| {
             last.log.is_some()
                 && !matches!(

@@ -40,6 +40,7 @@ pub fn lines(
     if shown.is_empty() {
         shown.extend(parameters.first());
     }
+
     let arguments = shown.into_iter().map(|parameter| {
         let choice = parameter.choices.first().map(Value::unquoted);
         let value = choice.as_deref().unwrap_or(example(parameter.kind));
@@ -70,6 +71,7 @@ fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> (St
                 .to_owned(),
         )
     };
+
     let partitioning = graph
         .settings
         .partition
@@ -81,11 +83,13 @@ fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> (St
             partitioning?.period.as_str()
         ))
     };
+
     let absent = if parameter.is_bound {
         "[set automatically]"
     } else {
         "[required]"
     };
+
     let default = last()
         .or(python.default)
         .or_else(declared)

@@ -41,6 +41,7 @@ pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> 
             plain(&triggers(pipeline).join("; ")),
         ]);
     }
+
     let errors = pipelines.iter().flat_map(|pipeline| {
         pipeline
             .errors
@@ -66,6 +67,7 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
             format!("  {label}{}", escaped(value))
         }));
     };
+
     field(
         "description",
         &pipeline
@@ -87,6 +89,7 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
             )],
         );
     }
+
     field("errors", &pipeline.errors);
     field("triggers", &triggers(pipeline));
     field("next run", &[next_run(pipeline)]);
@@ -103,6 +106,7 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
             )],
         );
     }
+
     field(
         "max runs",
         pipeline.max_runs.map(|limit| limit.to_string()).as_slice(),
@@ -131,6 +135,7 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
             lines.extend(table);
         }
     };
+
     section(version_table(pipeline, &found.versions, screen));
     section(partition_table(&found.partitions, screen));
     section(backfills::table(
@@ -153,6 +158,7 @@ fn version_table(
             hidden += 1;
             continue;
         }
+
         let is_dirty = version.is_dirty && !version.commit.is_empty();
         let changes = if is_dirty { " with changes" } else { "" };
         table.row(vec![
@@ -206,6 +212,7 @@ pub fn deployment(response: &v1::DeployPipelineResponse, is_dry_run: bool) -> Ve
         (true, false) => format!("deployed {name} version {version}"),
         (true, true) => format!("would deploy {name} version {version}"),
     };
+
     let kept = response.kept_parameters.iter().map(|parameter| {
         format!(
             "kept {} (to drop it: --unset {})",
@@ -231,6 +238,7 @@ pub fn report(headline: String, changes: &[String], pipeline: &v1::PipelineSumma
             "paused by {paused_by}; to continue: dagmar pipeline resume {name}"
         ))
     };
+
     let details = changes
         .iter()
         .chain(&next)

@@ -67,6 +67,7 @@ pub fn json(plan: &RunPlan) -> Json {
             StepAction::Unknown => "unknown",
             StepAction::Run | StepAction::Unspecified => "run",
         };
+
         let mut json = json!({
             "step": step.path, "action": action, "keeps": step.reused_count, "runs": step.rerun_count,
             "reasons": step.reasons,
@@ -76,6 +77,7 @@ pub fn json(plan: &RunPlan) -> Json {
         }
         json
     };
+
     let changed: Vec<_> = plan
         .changed_files
         .iter()

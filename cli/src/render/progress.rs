@@ -93,6 +93,7 @@ impl ProgressView {
             let estimate = eta.and_then(|eta| estimate(eta, slowest_map, now));
             lines.push(header(&summary, estimate, now, screen));
         }
+
         // On a narrow screen, the state matters more than the name.
         let name_width = self.name_width.min(NAME_WIDTH_MAX).min(screen.width / 3);
         for step in &rows {
@@ -106,11 +107,13 @@ impl ProgressView {
             }
             lines.push(line.finish());
         }
+
         let note = |text: String| {
             let mut line = Line::new(screen);
             line.push(PLAIN, &in_namespace(&text, self.namespace.as_ref()));
             line.finish()
         };
+
         if summary.state() == RunState::Paused {
             let reason = escaped(&summary.reason);
             lines.push(note(format!(
@@ -118,6 +121,7 @@ impl ProgressView {
                 summary.run_id
             )));
         }
+
         if summary.state() == RunState::Queued {
             lines.push(note(format!("  queued: dagmar why {}", summary.run_id)));
         }
@@ -211,6 +215,7 @@ fn header(
     if width(name) + width(&times) > line.available {
         times = format!("  {elapsed}{estimate}");
     }
+
     let name_width = line
         .available
         .saturating_sub(width(&times))
@@ -228,6 +233,7 @@ fn estimate(eta: Eta, slowest_map: Option<Span>, now: WallTime) -> Option<String
     else {
         return Some("longer than usual".to_owned());
     };
+
     if latest.since(now) <= slowest_map.unwrap_or_default() {
         return None;
     }
@@ -273,6 +279,7 @@ fn push_items(line: &mut Line<'_>, map: &StepProgress, time_left: Option<Span>) 
                 .saturating_sub(count.len() + SHORT_LABELS_WIDTH + 2),
         )
     };
+
     if bar_width >= BAR_WIDTH_MIN {
         line.push(PLAIN, gap);
         push_bar(line, map, bar_width.min(BAR_WIDTH_MAX));
@@ -285,6 +292,7 @@ fn push_items(line: &mut Line<'_>, map: &StepProgress, time_left: Option<Span>) 
         failed if line.screen.has_symbols => line.push(RED, &format!(" ✗{failed}")),
         failed => line.push(RED, &format!(" !{failed}")),
     }
+
     if let Some(time) = time_left.map(format_time_left) {
         line.push(
             PLAIN,
@@ -306,6 +314,7 @@ fn push_bar(line: &mut Line<'_>, map: &StepProgress, bar_width: usize) {
     } else {
         ("#", "-")
     };
+
     line.push(GREEN, &full.repeat(filled - failed));
     line.push(RED, &full.repeat(failed));
     line.push(DIM, &empty.repeat(bar_width - filled));
@@ -325,6 +334,7 @@ fn push_state(line: &mut Line<'_>, step: &StepProgress, now: WallTime) {
             &format!("  {:>5}", display::format_span_short(duration)),
         );
     }
+
     let mut details = Vec::new();
     if step.frame_count > 1 {
         details.push(format!("{}/{}", finished(step), step.frame_count));
@@ -338,12 +348,14 @@ fn push_state(line: &mut Line<'_>, step: &StepProgress, now: WallTime) {
     if step.attempt > 1 {
         details.push(format!("attempt {}", step.attempt));
     }
+
     match step.status {
         NodeStatus::Skipped if step.reason.is_empty() => details.push("skipped".to_owned()),
         NodeStatus::Skipped => details.push(format!("skipped: {}", escaped(&step.reason))),
         _ if !step.reason.is_empty() => details.push(escaped(&step.reason)),
         _ => {}
     }
+
     if !details.is_empty() {
         line.push(PLAIN, &format!("  {}", details.join(", ")));
     }
@@ -436,6 +448,7 @@ pub fn counts_text(summary: &RunSummary) -> String {
     } else {
         "running"
     };
+
     let counts = &summary.counts;
     let parts = [
         (counts.succeeded, "done"),
@@ -470,6 +483,7 @@ pub fn end_line(summary: &RunSummary, screen: &Screen) -> String {
         same if same == mark.label => String::new(),
         reason => format!(": {}", escaped(reason)),
     };
+
     let symbol = screen.symbol(mark);
     let label = mark.label;
     format!("{symbol} {} {label}{duration}{reason}", summary.run_id)

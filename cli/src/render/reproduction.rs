@@ -49,6 +49,7 @@ pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String
             escaped(&output.name)
         ));
     }
+
     for caveat in &report.caveats {
         let label = if caveat.prevents_verification {
             "not verified"
@@ -62,6 +63,7 @@ pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String
         );
         lines.push(line.trim_start().to_owned());
     }
+
     let Report {
         original_run_id: original,
         run_id: run,
@@ -81,12 +83,14 @@ pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String
             )
         }
     };
+
     if report.varying_count > 0 {
         conclusion += &format!(
             "; {} not compared",
             format_count(report.varying_count, "output")
         );
     }
+
     if has_changes {
         conclusion += &format!("; {}", step_counts(report));
     }
@@ -102,6 +106,7 @@ pub fn summary(reports: &[Report]) -> String {
             .filter(|report| report.verdict() == verdict)
             .count()
     };
+
     let verdicts = [
         ReproductionVerdict::Different,
         ReproductionVerdict::Same,
@@ -122,6 +127,7 @@ pub fn json(report: &Report) -> Json {
             ReproducedOutputResult::Varies => "varies",
             _ => "same",
         };
+
         let ReproducedOutput {
             step,
             name,
@@ -187,6 +193,7 @@ pub fn markdown(reports: &[Report]) -> Vec<String> {
             step_counts(report)
         ));
     }
+
     for report in reports
         .iter()
         .filter(|report| report.verdict() != ReproductionVerdict::Same)
@@ -212,6 +219,7 @@ pub fn markdown(reports: &[Report]) -> Vec<String> {
                     code(&output.name)
                 ));
             }
+
             if let more @ 1.. = report
                 .different_count
                 .saturating_sub(MARKDOWN_ROWS_MAX as u64)
@@ -219,6 +227,7 @@ pub fn markdown(reports: &[Report]) -> Vec<String> {
                 lines.push(format!("| | and {more} more | | |"));
             }
         }
+
         let caveats: Vec<_> = report
             .caveats
             .iter()
@@ -227,6 +236,7 @@ pub fn markdown(reports: &[Report]) -> Vec<String> {
         if !caveats.is_empty() {
             lines.extend(["", "Not verified:", ""].map(str::to_owned));
         }
+
         for caveat in caveats.iter().take(MARKDOWN_ROWS_MAX) {
             let step = if caveat.step.is_empty() {
                 String::new()
@@ -235,6 +245,7 @@ pub fn markdown(reports: &[Report]) -> Vec<String> {
             };
             lines.push(format!("- {step}{}", plain(&caveat.message)));
         }
+
         if let more @ 1.. = caveats.len().saturating_sub(MARKDOWN_ROWS_MAX) {
             lines.push(format!("- and {more} more"));
         }

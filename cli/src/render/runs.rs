@@ -82,6 +82,7 @@ pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String>
             (None, RunState::Interrupted) => "-".to_owned(),
             (None, _) => display::format_span_short(now.since(summary.submitted_at)),
         };
+
         // Counts of an interrupted run are only in its log, and a list must be quick.
         let steps = match counts.total() {
             _ if summary.state() == RunState::Interrupted => "-".to_owned(),
@@ -89,6 +90,7 @@ pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String>
             0 => "-".to_owned(),
             all => format!("{}/{all}", counts.ended()),
         };
+
         let mut cause = summary.reason.clone();
         if cause.is_empty() && counts.failed > 0 && summary.status != RunStatus::Succeeded {
             cause = format!("{} failed", counts.failed);
@@ -198,17 +200,20 @@ impl StepTable {
             NodeStatus::Succeeded if CacheStatus::is_hit_in(&node.outputs) => CACHED,
             status => mark_of_node(status),
         };
+
         let priority = match node.status {
             NodeStatus::Failed => 0,
             NodeStatus::Leased => 1,
             NodeStatus::Cancelled => 2,
             _ => 3,
         };
+
         let position = self.next;
         self.next += 1;
         let Some(step) = step else {
             return self.insert((priority, position), StepRow::new(node, path, mark, count));
         };
+
         let group = self.groups.entry((step.clone(), mark.label)).or_default();
         if group.rows
             < if self.is_selection {
@@ -221,11 +226,13 @@ impl StepTable {
             let rank = if priority == 3 { 4 } else { priority };
             return self.insert((rank, position), StepRow::new(node, path, mark, count));
         }
+
         let key = *group.summary_key.get_or_insert((priority, position));
         if let Some(rest) = self.rows.get_mut(&key) {
             rest.count += count;
             return;
         }
+
         let mut cells = vec![Cell::plain(&escaped(&step)), Cell::marked(mark)];
         cells.extend(["-", "-", ""].map(Cell::plain));
         self.insert(
@@ -281,6 +288,7 @@ impl StepTable {
             cells[0].text = truncate_middle(&cells[0].text, screen.width / 2);
             table.row(cells);
         }
+
         let mut lines = table.lines(screen);
         if self.omitted > 0 {
             lines.push(format!(
@@ -302,6 +310,7 @@ impl StepRow {
             }
             _ => escaped(&node.reason),
         };
+
         let lost = node
             .attempts
             .iter()
@@ -312,6 +321,7 @@ impl StepRow {
             1 => "lost once".to_owned(),
             count => format!("lost {count} times"),
         };
+
         let missing = last.map(display::missing_output).unwrap_or_default();
         let not_stored = match CacheStatus::find(&node.outputs) {
             Some(CacheStatus::Miss {
@@ -322,6 +332,7 @@ impl StepRow {
             }
             _ => String::new(),
         };
+
         let mut causes = vec![cause, lost, missing, not_stored];
         causes.retain(|cause| !cause.is_empty());
         let cause = causes.join("; ");
@@ -435,12 +446,14 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
             lines.push(format!("  {}  {value}", padded(name, 10)));
         }
     };
+
     field("reason", escaped(&summary.reason));
     let version = if summary.version > 0 {
         format!("  version {}", summary.version)
     } else {
         String::new()
     };
+
     field(
         "pipeline",
         format!(
@@ -502,6 +515,7 @@ impl Origin<'_> {
             } else {
                 VALUE_WIDTH_MAX
             };
+
             let preview = run_result::preview(value, &[], RESULT_BYTES_MAX);
             let text = escaped(
                 &preview
@@ -510,6 +524,7 @@ impl Origin<'_> {
             );
             format!("{}={}", escaped(name), truncate(&text, width))
         };
+
         let visible = self
             .parameters
             .iter()

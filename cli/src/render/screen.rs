@@ -73,6 +73,7 @@ impl Screen {
                 .filter(|value| !value.is_empty())
                 .map(|v| v.to_string_lossy().to_lowercase())
         });
+
         // A terminal without a window, as in some CI systems, reports a size of zero.
         let size = size.filter(|&(width, height)| width > 0 && height > 0);
         let (width, height) = size.unwrap_or((DEFAULT_WIDTH, DEFAULT_HEIGHT));
@@ -215,6 +216,7 @@ mod tests {
                 "{variables:?}"
             );
         };
+
         check(true, Auto, &[], true);
         check(false, Auto, &[], false);
         check(true, Auto, &[("NO_COLOR", "1")], false);

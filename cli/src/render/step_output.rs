@@ -84,6 +84,7 @@ impl<W: Write> OutputPrinter<W> {
         {
             self.announce(fragment, "note", &replay_notice(&from), warn)?;
         }
+
         if fragment.omitted_bytes > 0 {
             self.end_line(&name, fragment.stream)?;
             let omitted = display::format_bytes(fragment.omitted_bytes);
@@ -94,6 +95,7 @@ impl<W: Write> OutputPrinter<W> {
                 warn,
             )?;
         }
+
         if let Some(end) = &fragment.end {
             self.end_line(&name, LogStream::Stdout)?;
             self.end_line(&name, LogStream::Stderr)?;
@@ -102,12 +104,14 @@ impl<W: Write> OutputPrinter<W> {
                 None => Ok(()),
             };
         }
+
         // Otherwise a finished bar would follow what the step has printed after it.
         let other = match fragment.stream {
             LogStream::Stdout => LogStream::Stderr,
             LogStream::Stderr => LogStream::Stdout,
             LogStream::Metrics => return Ok(()),
         };
+
         self.update(&name, other, None, |partial| {
             partial.filter.settle(&mut partial.line)
         })?;
@@ -160,6 +164,7 @@ impl<W: Write> OutputPrinter<W> {
         if partial.line.is_empty() {
             partial.at = at.or(partial.at);
         }
+
         add(&mut partial);
         let text = std::mem::take(&mut partial.line);
         if name.is_empty() && !self.style.has_timestamps {
@@ -194,6 +199,7 @@ impl<W: Write> OutputPrinter<W> {
         } else {
             LINE
         };
+
         self.print_prefix(name, partial.at, separator)?;
         if self.style.is_terminal {
             self.out
@@ -201,6 +207,7 @@ impl<W: Write> OutputPrinter<W> {
         } else {
             self.out.write_all(&partial.line)?;
         }
+
         partial.is_continued = !partial.line.ends_with(b"\n");
         partial.line.clear();
         if partial.is_continued {
@@ -325,6 +332,7 @@ mod tests {
             } else {
                 0
             };
+
             let fragment = LogFragment {
                 path,
                 attempt,
@@ -436,9 +444,11 @@ mod tests {
             has_timestamps: true,
             ..OutputStyle::default()
         };
+
         let time = "2025-11-20T12:02:11.869Z";
         let expected = format!("{time} a | one\n{time} a | two\n");
         assert_eq!(printed_as(style(None), &fragments), expected);
+
         let expected = format!("{time} | one\n{time} | two\n");
         assert_eq!(printed_as(style(Some("a")), &fragments), expected);
     }
@@ -460,6 +470,7 @@ mod tests {
             };
             assert_eq!(printed_as(style, &fragments), expected);
         }
+
         assert_eq!(
             printed(Some("a"), &fragments),
             "tab\t\u{1b}[2Jé\r\n\u{9b}2J\n"

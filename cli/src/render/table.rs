@@ -85,6 +85,7 @@ impl Table {
             }
             columns.retain(|column| self.headers[*column] != *dropped);
         }
+
         let line = |cell: &dyn Fn(usize) -> (String, usize)| {
             let mut line = String::new();
             for (position, column) in columns.iter().enumerate() {
@@ -105,6 +106,7 @@ impl Table {
             }
             line.trim_end().to_owned()
         };
+
         let mut lines = vec![line(&|column| {
             let header = self.headers[column];
             (header.to_owned(), width(header))

@@ -25,6 +25,7 @@ impl Tail {
         } else {
             Vec::new()
         };
+
         self.bytes += chunk.bytes.len();
         self.chunks.push_back(chunk);
         while self.bytes > BYTES_MAX && self.chunks.len() > 1 {
@@ -68,6 +69,7 @@ mod tests {
             bytes: vec![b'x'; length],
             end: None,
         };
+
         let mut tail = Tail::default();
         for length in [BYTES_MAX, 10, 20] {
             assert_eq!(tail.push(chunk("a", length)), []);
@@ -79,6 +81,7 @@ mod tests {
                 .map(|chunk| (chunk.omitted_bytes, chunk.bytes.len()))
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(sizes(&ended), [(BYTES_MAX as u64, 10), (0, 20)]);
         assert_eq!(sizes(&tail.finish()), [(0, 5)]);
         assert_eq!(tail.finish(), []);

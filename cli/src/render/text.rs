@@ -46,6 +46,7 @@ pub fn escaped_for_terminal(bytes: &[u8]) -> (String, Vec<u8>) {
                 _ => escape(character, &mut out),
             }
         }
+
         match std::str::from_utf8(chunk.invalid()) {
             Ok(_) => {}
             Err(error) if error.error_len().is_none() => rest = chunk.invalid().to_vec(),

@@ -100,6 +100,7 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
         } else if !others.is_empty() {
             outside.push(format!("{} {}", others.len(), access.label()));
         }
+
         let limit = if is_verbose { listed.len() } else { PATHS_MAX };
         for path in listed.iter().take(limit) {
             add(access.label(), &path.to_string());
@@ -111,23 +112,27 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
             );
         }
     }
+
     if !outside.is_empty() {
         add(
             "outside",
             &format!("{} (use -v to see all)", outside.join(", ")),
         );
     }
+
     for address in trace.connections.iter() {
         add("network", address);
     }
     for doubt in trace.doubts.iter() {
         add("doubt", &doubt.to_string());
     }
+
     let is_counted = |part: &&KeyPart| !is_verbose && matches!(part, KeyPart::Variable(_));
     let (counted, named): (Vec<_>, Vec<_>) = trace.key.parts.keys().partition(is_counted);
     for part in named.iter() {
         add("key", &part.to_string());
     }
+
     if !counted.is_empty() {
         add(
             "key",
@@ -186,6 +191,7 @@ mod tests {
             state,
             mode: 0o644,
         };
+
         let mut trace = Trace {
             inputs: vec![
                 input("/bin/sh", Observation::State(file.clone())),

@@ -26,6 +26,7 @@ impl UnstoredFiles {
         if files.is_empty() {
             return;
         }
+
         if self.steps.len() < STEPS_MAX {
             self.steps
                 .push(format!("{} wrote {files}", self.items.name(&node.path)))

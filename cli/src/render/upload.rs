@@ -25,6 +25,7 @@ pub fn progress_line(progress: &DataProgress, screen: &Screen) -> String {
     } else {
         ("#", "-")
     };
+
     let line = format!(
         "{} {}  {}{}  {} of {}",
         if *is_dry_run { "hashing" } else { "uploading" },

@@ -30,6 +30,7 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
         let cpus = |millis: u64| format!("{}", millis as f64 / 1_000.0);
         let used = cpus(worker.cpu_millis_used);
         let total = cpus(worker.cpu_millis.into());
+
         // Secrets are advertised as labels, too. Labels from the operator come first.
         let (secrets, plain): (Vec<_>, Vec<_>) = worker
             .labels
@@ -50,6 +51,7 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
             Cell::plain(&escaped(&labels.collect::<Vec<_>>().join(" "))),
         ]);
     }
+
     let reasons = workers.iter().filter_map(|worker| {
         let reason = worker.unhealthy_reason.as_ref()?;
         Some(format!(
@@ -58,6 +60,7 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
             escaped(reason)
         ))
     });
+
     // A worker that cannot separate namespaces serves only `default`, which one team need not know.
     let dedicated = workers.iter().filter(|it| {
         it.namespaces
@@ -98,6 +101,7 @@ fn resources(worker: &v1::WorkerSummary) -> String {
             amount(&total.name, total.amount)
         )
     };
+
     worker
         .resources
         .iter()
@@ -140,6 +144,7 @@ pub fn json(worker: &v1::WorkerSummary) -> Json {
             .map(|entry| (entry.name.clone(), Json::from(entry.amount)))
             .collect()
     };
+
     let labels: Json = worker
         .labels
         .iter()

@@ -158,6 +158,7 @@ pub(crate) fn content_of(artifact: &v1::Artifact) -> Result<FileContent, Error> 
     } else {
         FileLocation::Blob
     };
+
     let size = artifact.size;
     let is_executable = artifact.executable;
     let hash = match &location {
@@ -181,12 +182,14 @@ pub fn stored_content(artifact: &v1::Artifact) -> Result<FileContent, Error> {
             .with_help("dagmar catalog ls RUN PATH    lists its files")
             .with_help("dagmar catalog get RUN PATH    downloads it"));
     }
+
     let not_copied = || Error::new(Code::NotFound, format!("`{path}` is not in the catalog"));
     if !artifact.url.is_empty() {
         return Err(not_copied()
             .with_detail("inputs in buckets are pinned, not copied")
             .with_help(format!("download it from {}", artifact.url)));
     }
+
     if artifact.hash_only {
         return Err(not_copied().with_detail(
             "the step that produced it has `store_copy: false`, so only its hash was recorded",

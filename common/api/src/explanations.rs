@@ -91,6 +91,7 @@ fn prompt_from_wire(prompt: v1::ApprovalPrompt) -> Result<ApprovalPrompt, Error>
             is_object: artifact.kind() == ArtifactKind::Object,
         });
     }
+
     Ok(ApprovalPrompt {
         message,
         approvers,

@@ -54,6 +54,7 @@ impl StepFilter {
                 RunLogEntry::Frame(frame) => frame.path.clone(),
                 RunLogEntry::Repeated(_) => return Ok(()),
             };
+
             self.found_step |= *path == *selected;
             if is_inside(&path, selected) || is_inside(selected, &path) {
                 emit(entry)?;

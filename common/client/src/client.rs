@@ -204,6 +204,7 @@ impl Client {
             return Err(Error::new(Code::Unreachable, message)
                 .with_help(format!("fg in its terminal, or kill -CONT {pid}")));
         }
+
         let runtime = runtime()?;
         tracing::debug!(%run, pid, "connecting to the run's owner");
         let started_at = Instant::now();
@@ -310,6 +311,7 @@ impl CallTarget {
         if !is_transport_error(status) && !has_stopped {
             return error;
         }
+
         match &self.server {
             Server::Owner { .. } => Error::new(Code::Unreachable, "the run's process has exited")
                 .with_help("rerun the command; the run has either finished or been interrupted"),
@@ -336,6 +338,7 @@ impl CallTarget {
                     .with_help("rerun the command if the machine is under heavy load");
             }
         };
+
         Error::new(
             Code::Unreachable,
             format!("process {pid}, which runs {run}, is not responding"),
@@ -397,6 +400,7 @@ async fn connect_socket(socket: PathBuf) -> Result<Channel, String> {
             UnixStream::connect(address.path()).await.map(TokioIo::new)
         }
     });
+
     // The URL only fills a header; the connector chooses the socket.
     let endpoint = Endpoint::from_static("http://run.dagmar");
     endpoint
@@ -473,6 +477,7 @@ impl Client {
                 reason: mark.reason,
             }),
         };
+
         // Planning reads the whole run log.
         self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.retry_run(request).await)
     }
@@ -486,6 +491,7 @@ impl RunService for Client {
             Some(ResultReuse::Transferred(steps)) => message.transferred = Some(steps.into()),
             None => {}
         }
+
         let message = self.upload_if_large(message)?;
         // The coordinator recognizes the request id, so a retry creates no second run.
         let v1::SubmitRunResponse {
@@ -542,6 +548,7 @@ impl RunService for Client {
                 recorded_inputs,
             ),
         };
+
         let request = v1::ReproduceRunRequest {
             run_non_idempotent,
             changes,

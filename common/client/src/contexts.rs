@@ -78,6 +78,7 @@ fn find_context(name: &str) -> Result<Option<(AddressList, Credentials)>, Error>
     let Some(context) = read(&directory, name)? else {
         return Ok(None);
     };
+
     let Some(addresses) = context.addresses else {
         let path = file(&directory, name, CERTIFICATE_EXTENSION);
         return Err(
@@ -225,6 +226,7 @@ pub fn set_namespace(name: &str, requested: Option<&Namespace>) -> Result<Namesp
                 .with_help(format!("dagmar context set {name} --namespace NAME")));
         }
     };
+
     let path = file(&directory, name, NAMESPACE_EXTENSION);
     if namespace.is_default() {
         remove_file(&path)?;
@@ -273,6 +275,7 @@ fn read(directory: &Path, name: &str) -> Result<Option<SavedContext>, Error> {
             expires_at: claims.not_after,
         }));
     }
+
     let path = file(directory, name, TOKEN_EXTENSION);
     if !path.exists() {
         return Ok(None);
@@ -302,6 +305,7 @@ fn parse_token_file(name: &str, text: &str) -> Option<SavedContext> {
             Credentials::PinnedToken { token, authority }
         }
     };
+
     Some(SavedContext {
         name: name.to_owned(),
         addresses: Some(addresses),
@@ -347,6 +351,7 @@ pub fn configuration_home() -> Result<PathBuf, Error> {
             .map(PathBuf::from)
             .filter(|path| path.is_absolute())
     };
+
     let home =
         variable("XDG_CONFIG_HOME").or_else(|| variable("HOME").map(|home| home.join(".config")));
     home.ok_or_else(|| {

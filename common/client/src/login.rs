@@ -46,6 +46,7 @@ impl LoginTarget {
                 .iter()
                 .find(|it| it.name == name.unwrap_or(DEFAULT_CONTEXT)),
         };
+
         let addresses = match source.and_then(|source| source.addresses.clone()) {
             Some(addresses) => addresses,
             None => AddressList::parse_target(cluster.ok_or_else(no_cluster_error)?)?,
@@ -68,6 +69,7 @@ impl LoginTarget {
                 .with_help("--context NAME    saves the session under another name")
                 .with_help(format!("dagmar context rm {context}")));
         }
+
         let authority = match (
             addresses.first().scheme,
             ca_file,
@@ -87,6 +89,7 @@ impl LoginTarget {
             }
             (Scheme::Direct, None, _) => return Err(unknown_authority_error(&addresses)),
         };
+
         Ok(LoginTarget {
             context,
             addresses,
@@ -126,6 +129,7 @@ impl LoginTarget {
             let connection = connection::connect(&self.addresses, &credentials).await?;
             connection::discover_members(&self.addresses, &credentials, connection).await;
         }
+
         contexts::save_token(
             &self.context,
             &self.addresses,

@@ -28,6 +28,7 @@ impl SocketPath {
                 });
             }
         };
+
         let directory = File::open(parent)?;
         let path = Path::new("/proc/self/fd")
             .join(directory.as_raw_fd().to_string())

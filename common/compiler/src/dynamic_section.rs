@@ -43,12 +43,14 @@ pub fn compile_section(
     let Some(mut graph) = compiled.graph else {
         return Err(describe_first_error(&compiled.diagnostics));
     };
+
     if let Some(parameter) = graph.parameters.first() {
         let name = &parameter.name;
         return Err(format!(
             "a generated section cannot declare the parameter `{name}`; pass a value under `with`"
         ));
     }
+
     if graph.time_limit.take().is_some() {
         return Err("a generated section cannot have a time limit".to_owned());
     }
@@ -106,6 +108,7 @@ mod tests {
                     {{"fit": {{"x-written-at": "fit.py:8", "command": "x", "needs": {needs}}}}}}}}}}}}}"#
             ))
         };
+
         assert!(section("each", r#""xs""#, "[]").is_ok());
         for (result, origin) in [
             (section("a.b", r#""xs""#, "[]"), "flow.py:3: "),
@@ -162,13 +165,16 @@ mod tests {
                 ValueDefaults::default(),
             )
         };
+
         let graph = compiled("steps: {a: {command: x, secrets: [K]}, b: {type: section, from: y}}");
         let graph = graph.unwrap();
         assert_eq!(graph.tasks[0].secrets.source, source);
+
         let CompositeMode::Dynamic { secrets, .. } = &graph.composites[0].mode else {
             panic!()
         };
         assert_eq!(*secrets, source);
+
         let own = "secrets: {type: env}\nsteps: {a: {command: x, secrets: [K]}}";
         let expected = "line 1: a generated section cannot set its own secrets provider (remove \
                         `secrets`, or move it to the pipeline file)";

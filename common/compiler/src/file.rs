@@ -24,6 +24,7 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
             None,
         )
     };
+
     // A device or a pipe has no known length, and may be endless.
     let max = PIPELINE_FILE_BYTES_MAX as u64 + 1;
     let mut bytes = Vec::new();
@@ -32,6 +33,7 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
     if bytes.len() > PIPELINE_FILE_BYTES_MAX {
         return Err(too_large());
     }
+
     let is_utf16 = bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]);
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();

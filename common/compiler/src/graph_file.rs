@@ -33,6 +33,7 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
     if bytes != envelope::MAGIC && bytes != envelope::PRERELEASE_MAGIC {
         return None;
     }
+
     let read = file
         .read_to_end(&mut bytes)
         .map_err(|error| error.to_string());
@@ -94,6 +95,7 @@ mod tests {
         let graph = compiled.graph.unwrap();
         let mut bytes = seal(&graph::encode(&graph));
         assert_eq!(read_back(&bytes).unwrap().ok().unwrap().graph, graph);
+
         *bytes.last_mut().unwrap() ^= 1;
         assert!(read_back(&bytes).unwrap().is_err());
         assert!(read_back(b"steps: {}").is_none());

@@ -127,6 +127,7 @@ fn finish(source: &Source<'_>, mut report: Report<'_>) -> Compilation {
             (is_valid.then_some(graph), Some(declarations))
         }
     };
+
     let nested_files = std::mem::take(&mut report.nested_files);
     Compilation {
         graph,
@@ -158,6 +159,7 @@ fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<Compiled
         }
         return None;
     };
+
     let spec = spec::read(tree.root(), report)?;
     let locations = spec
         .parameters

@@ -54,6 +54,7 @@ fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<SourceSpan>
     let Some((frame, rest)) = parts.next().zip(parts.next()) else {
         return Some(span);
     };
+
     let branch = entry(step, "branches").and_then(|(_, branches)| entry(branches, frame));
     let used = || match entry(step, "use")?.1.view() {
         View::Scalar(name) => entry_in(root, "sections", name.text),

@@ -59,12 +59,14 @@ pub(crate) fn compile(
             .help(help);
         return None;
     };
+
     let path = files.find(name.value);
     if files.contains(&path) || files.0.len() > PIPELINE_DEPTH_MAX {
         let message = format!("pipeline `{}` includes itself", sanitize(name.value));
         report.error(DiagnosticCode::Cycle, name.span, message);
         return None;
     }
+
     let text = match read_file(&path) {
         Ok(text) => text,
         Err(diagnostics) => {
@@ -77,6 +79,7 @@ pub(crate) fn compile(
             return None;
         }
     };
+
     let file_name = path.display().to_string();
     files.0.push(path);
     let source = Source::new(&file_name, &text);

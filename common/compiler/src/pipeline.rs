@@ -115,6 +115,7 @@ impl PipelineSource {
                 text.clone().unwrap_or_default(),
             )),
         };
+
         let parameters_file = self
             .parameters_file
             .as_deref()
@@ -125,6 +126,7 @@ impl PipelineSource {
         let Some((name, text)) = text else {
             return Err(diagnostics);
         };
+
         let (digest, compiled) = match precompiled {
             Some(file) => {
                 let digest = file.digest;
@@ -160,6 +162,7 @@ impl PipelineSource {
         } else {
             values
         };
+
         let diagnostics = diagnostics.merge(compiled.diagnostics).merge(found);
         let graph = compiled.graph.filter(|_| !diagnostics.has_errors());
         let (Some(graph), Some(mut parameters)) = (graph, values) else {
@@ -200,6 +203,7 @@ impl PipelineSource {
                 return Err(found.merge(diagnostics));
             }
         };
+
         Ok(CompiledPipeline {
             graph: graph::encode(&graph).into(),
             step_count: graph.step_count(),
@@ -231,6 +235,7 @@ impl PipelineSource {
                 .iter()
                 .any(|it| it.split_once('=').is_some_and(|(it, _)| it == name))
         };
+
         let mut defaulted = None;
         if let Some(partitioning) = &graph.settings.partition {
             let key = &partitioning.name;
@@ -244,6 +249,7 @@ impl PipelineSource {
                     "remove the value, and pass `-p {key}=…` to `dagmar run`"
                 )));
             }
+
             if let Some(name) = names[1..].iter().find(|name| is_argument(name)) {
                 let message = format!("{name} cannot be set, because it follows from {key}");
                 return Err(
@@ -252,6 +258,7 @@ impl PipelineSource {
             }
             defaulted = (!has_value(key)).then_some(partitioning);
         }
+
         if self.is_template {
             return Ok(None);
         }
@@ -292,6 +299,7 @@ impl PipelineSource {
         if diagnostics.has_errors() {
             return Err(diagnostics);
         }
+
         let text = |it: GivenValue| it.text.unwrap_or_else(|| it.inferred.unquoted());
         Ok(given_values(&sources)
             .into_iter()

@@ -91,6 +91,7 @@ fn explain_key(name: &str) -> Vec<Explanation> {
         else {
             continue;
         };
+
         if let Some(same) = found.iter_mut().find(|other| other.text == key.description) {
             same.context += &format!(", {}", table.title);
             continue;
@@ -105,6 +106,7 @@ fn explain_key(name: &str) -> Vec<Explanation> {
             Presence::Default(default) => details.push(("Default", default.to_owned())),
             Presence::Optional => {}
         }
+
         found.push(Explanation {
             context: table.title.to_owned(),
             text: key.description.to_owned(),
@@ -163,6 +165,7 @@ mod tests {
         assert_eq!(contexts("needs"), ["Steps"]);
         assert_eq!(contexts("loop"), ["step type"]);
         assert_eq!(explain("no such key"), []);
+
         let backoff = &explain("backoff")[0];
         let details = [
             ("Type", "duration or {first, most}".to_owned()),

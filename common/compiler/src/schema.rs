@@ -10,6 +10,7 @@ pub fn schema() -> Json {
     let mut definitions: Map<_, _> = tables
         .map(|keys| (keys.id.to_owned(), mapping_schema(keys)))
         .collect();
+
     // The common keys are part of the definition of each type.
     definitions.insert(key_tables::STEP.id.to_owned(), step_schema());
     json!({

@@ -60,6 +60,7 @@ impl<'a> Source<'a> {
         } else {
             (start, 1)
         };
+
         let between = self.text.get(from..offset).unwrap_or_default();
         let column = column + between.chars().count();
         self.last_lookup.set((offset, column));

@@ -11,6 +11,7 @@ pub(crate) fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) 
         return None;
     }
     let lower = word.to_lowercase();
+
     // One third of the letters may differ, in short words one letter.
     let max = (word.chars().count() / 3).max(1);
     known

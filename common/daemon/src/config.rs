@@ -27,6 +27,7 @@ pub fn parse<P: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<P, E
         return P::try_parse_from(args);
     };
     let settings = daemon.read(&path)?;
+
     // Flags go directly after the daemon's name, before a subcommand such as `join`.
     let after_name = (1..args.len()).find(|end| Daemon::find::<P>(&args[..*end]).is_some());
     let position = after_name.unwrap_or(args.len());
@@ -88,6 +89,7 @@ impl Daemon {
             command = command.find_subcommand(name)?;
             matches = inner;
         }
+
         Some(Daemon {
             command: command.clone(),
             matches: matches.clone(),
@@ -118,6 +120,7 @@ impl Daemon {
                     format!("unknown key `{key}`; valid keys are the flags in `{name} --help`");
                 return Err(invalid(path, reason));
             };
+
             let flag = format!("--{long}");
             let args = to_args(argument, &flag, &value).ok_or_else(|| {
                 invalid(
@@ -180,6 +183,7 @@ fn attribute_to_file(error: Error, path: &Path, settings: &[Setting]) -> Error {
     let Some(setting) = settings.iter().find(is_source) else {
         return error;
     };
+
     let reason = match (error.source(), error.get(ContextKind::ValidValue)) {
         (Some(source), _) => source.to_string(),
         (None, Some(valid)) => format!("expected one of {valid}"),

@@ -143,12 +143,14 @@ mod tests {
         });
         let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
         assert_eq!(text.matches('\n').count(), 1, "{text}");
+
         let mut line: Value = serde_json::from_str(&text).unwrap();
         let time = line["time"].take();
         assert!(
             time.as_str().is_some_and(|time| time.ends_with('Z')),
             "{time}"
         );
+
         let expected = serde_json::json!({
             "time": null, "level": "warn", "target": "dagmar_daemon::log::tests",
             "message": "two\nlines of \"text\"", "run": "etl-7", "tries": 3,

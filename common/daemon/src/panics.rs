@@ -110,10 +110,12 @@ mod tests {
             println!("survived again");
             return;
         }
+
         let mut child = Command::new(std::env::current_exe().unwrap());
         child
             .args(["only_isolated_panics_are_survived", "--nocapture"])
             .env(IS_CHILD, "1");
+
         // A core dump must not land in the repository.
         let output = child.current_dir(std::env::temp_dir()).output().unwrap();
         let out = String::from_utf8_lossy(&output.stdout);

@@ -57,6 +57,7 @@ pub fn run(
         io::ErrorKind::FileTooLarge => SubprocessError::TooMuchOutput,
         _ => SubprocessError::Io(error),
     };
+
     let mut child = command.spawn().map_err(classify)?;
     let result = communicate(&mut child, input, Instant::now() + timeout);
     let (status, [stdout, stderr]) = result.map_err(|error| {
@@ -112,6 +113,7 @@ fn communicate(
         if outputs[0].len() as u64 > OUTPUT_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
+
         let mut remaining = deadline.saturating_duration_since(Instant::now());
         if pipes.iter().all(Option::is_none) {
             if let Some(status) = child.try_wait()? {
@@ -119,6 +121,7 @@ fn communicate(
             }
             remaining = remaining.min(EXIT_POLL_INTERVAL);
         }
+
         if remaining.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }

@@ -152,6 +152,7 @@ mod tests {
             queue.push(&Namespace::parse(name).unwrap(), sender.clone());
             queue.grant(capacity);
         }
+
         let mut history = Vec::new();
         while let Some(oldest) = queue.holders.first().cloned() {
             history.push(queue.holders.iter().map(Namespace::as_str).collect());

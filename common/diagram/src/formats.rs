@@ -95,6 +95,7 @@ impl Writer<'_> {
                 self.anchors.insert((number, node), id);
                 continue;
             };
+
             self.open(&id, &name);
             let composite = graph.composite(composite);
             for body in composite.sections() {
@@ -105,6 +106,7 @@ impl Writer<'_> {
                 if let Some(branch) = branch {
                     self.open(&format!("{id}_{}", body.0), &quote(&branch.name));
                 }
+
                 self.section(body);
                 let first = steps(graph.section(body)).next();
                 if let Some(anchor) = first.and_then(|first| self.anchors.get(&(body, first))) {
@@ -117,6 +119,7 @@ impl Writer<'_> {
             }
             self.close();
         }
+
         for node in steps(section) {
             for (kind, target) in section.edges(node).iter() {
                 if !section.kind(target).is_terminal() {
@@ -150,6 +153,7 @@ impl Writer<'_> {
         } else {
             ""
         };
+
         let from_id = node_id(section, from);
         let to_id = node_id(section, to);
         if self.language == Language::Mermaid {
@@ -160,11 +164,13 @@ impl Writer<'_> {
             };
             return self.line(&format!("{from_id} {arrow} {to_id}"));
         }
+
         let anchor = |node| self.anchors.get(&(section, node)).cloned();
         let (Some(tail), Some(head)) = (anchor(from), anchor(to)) else {
             return;
         };
         let mut attributes = Vec::new();
+
         // A composite is a cluster, and lines end at its border.
         if tail != from_id {
             attributes.push(format!("ltail=cluster_{from_id}"));
@@ -175,6 +181,7 @@ impl Writer<'_> {
         if !is_plain {
             attributes.push(format!("style=dashed, label=\"{label}\""));
         }
+
         let attributes = if attributes.is_empty() {
             String::new()
         } else {
@@ -216,6 +223,7 @@ pub fn json(graph: &Graph, states: &StepStates) -> Value {
                     edges.push(json!({ "from": path, "to": target, "kind": kind }));
                 }
             }
+
             let is_composite = matches!(section.kind(node), NodeKind::Composite(_));
             let mut step = json!({ "path": path, "is_composite": is_composite });
             if !states.is_empty() {

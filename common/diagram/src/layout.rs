@@ -196,6 +196,7 @@ impl Layout<'_> {
             });
             bodies.reverse();
         }
+
         let branch = |body: SectionNo| composite.branches().iter().find(|it| it.body == body);
         bodies
             .into_iter()
@@ -225,6 +226,7 @@ impl Layout<'_> {
                 }
             }
         }
+
         let vertices: Vec<Vertex> = inner
             .iter()
             .map(|item| Vertex {
@@ -232,6 +234,7 @@ impl Layout<'_> {
                 height: item.height,
             })
             .collect();
+
         // Invisible edges place the steps that run at the end of a section after all others.
         let visible_edges = links.len();
         let layers = assign_layers(nodes.len(), &links);
@@ -247,6 +250,7 @@ impl Layout<'_> {
                 kind: EdgeKind::State,
             }));
         }
+
         let arranged = arrange(&vertices, &links, self.sizes.gaps);
         let mut layout = Diagram {
             width: arranged.width,
@@ -256,6 +260,7 @@ impl Layout<'_> {
         for (diagram, (x, y)) in inner.into_iter().zip(arranged.positions) {
             layout.insert(diagram, x, y);
         }
+
         let lines = arranged.lines.into_iter().zip(links).take(visible_edges);
         let path = |index: usize| graph.path(number, nodes[index], &[]);
         layout.lines.extend(lines.map(|(points, link)| Line {
@@ -280,6 +285,7 @@ impl Layout<'_> {
             NodeKind::Composite(composite) => mode_label(graph.composite(composite)),
             _ => String::new(),
         };
+
         let when = graph
             .condition(section, node)
             .map(condition_label)
@@ -298,6 +304,7 @@ impl Layout<'_> {
         let NodeKind::Composite(composite) = graph.section(section).kind(node) else {
             return self.leaf(step);
         };
+
         let path = step.path.clone();
         let part = |(body, branch): (SectionNo, Option<&str>)| {
             let Some(name) = branch else {
@@ -316,12 +323,14 @@ impl Layout<'_> {
             };
             self.group(branch, || vec![self.section(body)])
         };
+
         let parts = || {
             self.bodies(graph.composite(composite))
                 .into_iter()
                 .map(part)
                 .collect()
         };
+
         self.group(
             Shape {
                 kind: ShapeKind::Box,
@@ -348,6 +357,7 @@ impl Layout<'_> {
                 ..group
             });
         }
+
         let parts = parts();
         let padding = self.sizes.padding;
         if self.is_interactive && parts.iter().all(|part| part.shapes.is_empty()) {
@@ -356,6 +366,7 @@ impl Layout<'_> {
                 ..group
             });
         }
+
         let inner = parts.iter().map(|part| part.width).fold(0.0, f64::max);
         let width = f64::max(inner, (self.sizes.header_width)(&group)) + 2.0 * padding;
         let mut layout = shape(Shape {
@@ -392,6 +403,7 @@ impl Diagram {
             y: shape.y + y,
             ..shape
         };
+
         self.shapes.extend(other.shapes.into_iter().map(translate));
         self.lines.extend(other.lines.into_iter().map(|line| {
             Line {

@@ -32,6 +32,7 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
             runs.push(run);
         }
     }
+
     let numbers = panels
         .iter()
         .flat_map(|panel| &panel.curves)
@@ -55,6 +56,7 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
             (left, panel_height * f64::from(index)),
         );
     }
+
     for (run, index) in runs.iter().zip(0_u32..) {
         let x = left + WIDTH + 16.0;
         let y = TITLE_HEIGHT + 20.0 * f64::from(index) + 6.0;
@@ -80,6 +82,7 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
             .position(|candidate| *candidate == run)
             .unwrap_or(0)
     };
+
     let at = |run: &str, at: f64| if is_single { index_of(run) as f64 } else { at };
     let points = || {
         panel.curves.iter().flat_map(|(run, points)| {
@@ -88,6 +91,7 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
                 .map(move |(position, value)| (at(run, *position), *value))
         })
     };
+
     let (first, last) = range(points().map(|(x, _)| x));
     let (low, high) = range(points().map(|(_, y)| y));
     let base = top + TITLE_HEIGHT + HEIGHT;
@@ -110,6 +114,7 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
             "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"end\">{value}</text>"
         );
     }
+
     if !is_single {
         for (x, anchor) in [(first, "start"), (last, "end")] {
             let (x, y, label) = (x_of(x), base + 16.0, format_number(x));
@@ -119,6 +124,7 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
             );
         }
     }
+
     out.push_str("</g>\n");
     for (run, points) in &panel.curves {
         let color = color(index_of(run));
@@ -141,6 +147,7 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
             } else {
                 format!(" at {position}")
             };
+
             let _ = write!(
                 out,
                 "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\" fill=\"{color}\">\
@@ -206,6 +213,7 @@ mod tests {
             curves,
         }]);
         assert!(svg.contains("<title>b&amp;b: 2</title>"), "{svg}");
+
         let polylines: Vec<&str> = svg.split("<polyline points=\"").skip(1).collect();
         assert!(
             polylines[0].starts_with("50.0,178.0") && polylines[1].starts_with("610.0,28.0"),

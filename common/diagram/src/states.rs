@@ -131,6 +131,7 @@ impl StepStates {
             // Path components alternate between step names and frame keys.
             drawn_frames.extend(ends.skip(1).step_by(2).map(|end| path[..end].to_owned()));
         }
+
         StepStates {
             drawn_frames,
             ..StepStates::default()

@@ -53,6 +53,7 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
         sizes.push((number, (height, width + gaps.layers)));
         number
     };
+
     for vertex in vertices {
         add(vertex.height, vertex.width);
     }
@@ -65,11 +66,13 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
         edges.extend(route.windows(2).map(|pair| (pair[0], pair[1])));
         routes.push(route);
     }
+
     let centers = centers(&sizes, &edges, gaps);
     let mut columns = vec![0.0_f64; layers.iter().max().map_or(0, |last| last + 1)];
     for (vertex, layer) in vertices.iter().zip(&layers) {
         columns[*layer] = columns[*layer].max(vertex.width);
     }
+
     let top_left = |(vertex, (x, y)): (&Vertex, &(f64, f64))| {
         (x - vertex.width / 2.0, y - vertex.height / 2.0)
     };
@@ -86,6 +89,7 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
         points.push((to.0 - vertices[link.to].width / 2.0, to.1));
         points
     };
+
     let lines = links.iter().zip(&routes).map(line).collect();
     let max_extent = |side: fn(&Vertex) -> f64, corner: fn(&(f64, f64)) -> f64| {
         vertices
@@ -94,6 +98,7 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
             .map(|(vertex, position)| corner(position) + side(vertex))
             .fold(0.0, f64::max)
     };
+
     let width = max_extent(|vertex| vertex.width, |position| position.0);
     let height = max_extent(|vertex| vertex.height, |position| position.1);
     Arrangement {
@@ -113,6 +118,7 @@ pub fn assign_layers<K>(count: usize, links: &[Edge<K>]) -> Vec<usize> {
         in_degree[link.to] += 1;
         targets[link.from].push(link.to);
     }
+
     let mut next: Vec<usize> = (0..count)
         .filter(|vertex| in_degree[*vertex] == 0)
         .collect();
@@ -144,12 +150,14 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)], gaps: Gaps) -> Vec
         neighbors[*from as usize].push(*to as usize);
         neighbors[*to as usize].push(*from as usize);
     }
+
     for (mut positions, ..) in components {
         compact(
             &mut positions,
             &|vertex| sizes[vertex].1.0 + gaps.neighbors,
             &neighbors,
         );
+
         // The library lays out top to bottom, so the axes are swapped.
         let half = |vertex: usize| (sizes[vertex].1.1 / 2.0, sizes[vertex].1.0 / 2.0);
         let min_of = |coordinate: &dyn Fn(&Position) -> f64| {
@@ -158,6 +166,7 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)], gaps: Gaps) -> Vec
                 .map(coordinate)
                 .fold(f64::INFINITY, f64::min)
         };
+
         let left = min_of(&|(vertex, (_, y))| y - half(*vertex).0);
         let upper = min_of(&|(vertex, (x, _))| x - half(*vertex).1);
         let mut lowest = top;
@@ -187,6 +196,7 @@ fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors:
     if spread <= MAX_SPREAD * filled.fold(0.0, f64::max) {
         return;
     }
+
     let mut offsets: HashMap<usize, f64> =
         positions.iter().map(|(vertex, _)| (*vertex, 0.0)).collect();
     for layer in std::iter::repeat_n(&layers, COMPACTION_ROUNDS).flatten() {
@@ -194,6 +204,7 @@ fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors:
             let others = &neighbors[*vertex];
             others.iter().map(|b| offsets[b]).sum::<f64>() / others.len().max(1) as f64
         };
+
         // Overlaps are resolved once downwards and once upwards; the mean has none either.
         let mut down: Vec<f64> = layer.iter().map(barycenter).collect();
         let mut up = down.clone();
@@ -204,12 +215,14 @@ fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors:
             down[index] = down[index].max(down[index - 1] + min_distance(index));
             up[back - 1] = up[back - 1].min(up[back] - min_distance(back));
         }
+
         let means = down
             .into_iter()
             .zip(up)
             .map(|(down, up)| f64::midpoint(down, up).round());
         offsets.extend(layer.iter().copied().zip(means));
     }
+
     for (vertex, (across, _)) in positions {
         *across = offsets[vertex];
     }

@@ -64,6 +64,7 @@ fn draw_shape(out: &mut String, shape: &Shape, states: &StepStates) {
         ShapeKind::Box => "box",
         ShapeKind::Branch => "branch",
     };
+
     let name = escape_xml(&shape.name);
     let _ = write!(
         out,
@@ -92,6 +93,7 @@ fn draw_line(out: &mut String, line: &Line) {
         EdgeKind::OnFailure => "line on-failure",
         EdgeKind::State => "line state",
     };
+
     let Some((x, y)) = line.points.first() else {
         return;
     };

@@ -50,11 +50,13 @@ fn nested() -> Graph {
         reducer: None,
         allowance: None,
     };
+
     let each = |composite| {
         let mut section = SectionBuilder::default();
         section.node("each", NodeKind::Composite(CompositeNo(composite)), true);
         section.finish()
     };
+
     let parallel = CompositeMode::Parallel {
         branches,
         max_parallel: None,
@@ -101,6 +103,7 @@ fn check_shapes(diagram: Diagram) -> Diagram {
             is_inside(shape, &canvas),
             "{shape:?} is outside the diagram"
         );
+
         for other in &diagram.shapes[..index] {
             let is_part = shape.path.starts_with(&format!("{}.", other.path));
             assert_eq!(is_part, is_inside(shape, other), "{shape:?} and {other:?}");
@@ -123,6 +126,7 @@ fn steps_do_not_overlap_and_stay_in_their_boxes() {
             .iter()
             .any(|shape| shape.path == "<both>.a.each.*.step-2")
     );
+
     let layers: Vec<(u32, u32)> = (20..200)
         .flat_map(|to| [(to - 20, to), ((to - 20) / 20 * 20, to)])
         .collect();
@@ -144,6 +148,7 @@ fn folded_content_is_left_out_and_does_not_count_against_the_limit() {
     let fold = |path: &str| Diagram::for_web_ui(&graph, &HashSet::from([path.to_owned()]));
     assert!(fold("<both>.b").is_err() && Diagram::for_svg(&graph).is_err());
     assert_eq!(check_shapes(fold("<both>.a").unwrap()).shapes.len(), 4 + 5);
+
     let diagram = fold("<both>").unwrap();
     let [first, _, both] = &diagram.shapes[..] else {
         panic!("{diagram:?}")
@@ -187,6 +192,7 @@ fn a_long_edge_is_routed_around_steps() {
             assert!(!diagram.shapes.iter().any(hits), "{line:?}");
         }
     }
+
     assert!(
         diagram.lines.iter().any(|line| line.points.len() == 6),
         "{:?}",
@@ -248,16 +254,19 @@ fn text_formats_describe_the_same_graph() {
     assert!(colored.contains("s0_0[\"step-0\"]:::done"), "{colored}");
     assert!(colored.contains("s3_1[\"step-1\"]:::failed"), "{colored}");
     assert_eq!(json(&graph, &states)["steps"][0]["state"], "done");
+
     let states = StepStates::default();
     let mermaid = mermaid(&graph, &states);
     assert!(!mermaid.contains(":::"), "{mermaid}");
     assert!(mermaid.contains("subgraph s0_2[\"<both>\"]"), "{mermaid}");
     assert!(mermaid.contains("s0_2 -. on failure .-> s0_1"), "{mermaid}");
+
     let dot = dot(&graph, &states);
     assert!(
         dot.contains("s3_0 -> s0_1 [ltail=cluster_s0_2, style=dashed"),
         "{dot}"
     );
+
     let json = json(&graph, &states);
     assert_eq!(
         json["edges"][1],

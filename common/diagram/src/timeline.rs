@@ -36,6 +36,7 @@ pub fn timeline_svg(rows: &[TimelineRow], start: WallTime, end: WallTime) -> Str
             format!("{name}: {}", row.label)
         }
     };
+
     let names: Vec<String> = rows.iter().map(name).collect();
     let depth = |row: &TimelineRow| row.path.matches('.').count() as f64;
     let indent = |row: &TimelineRow| INDENT * (depth(row) - rows.first().map_or(0.0, depth));
@@ -58,6 +59,7 @@ pub fn timeline_svg(rows: &[TimelineRow], start: WallTime, end: WallTime) -> Str
              text-anchor=\"middle\">{time}</text>"
         );
     }
+
     out.push_str("</g>\n");
     for ((row, name), line) in rows.iter().zip(&names).zip(0_u32..) {
         let top = AXIS_HEIGHT + ROW_HEIGHT * f64::from(line);
@@ -86,6 +88,7 @@ pub fn timeline_svg(rows: &[TimelineRow], start: WallTime, end: WallTime) -> Str
                 escape_xml(&bar.tooltip)
             );
         }
+
         if let Some(started_at) = row.started_at {
             let duration = format_elapsed(started_at, row.ended_at.unwrap_or(end));
             let x = left + LANE_WIDTH + 8.0;
@@ -121,6 +124,7 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
                 tooltip,
             });
         }
+
         bars.push(Bar {
             class,
             from,
@@ -129,6 +133,7 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
         });
         last = Some(to);
     };
+
     let is_current_generation = |attempt: &AttemptRecord| {
         attempt.status == AttemptStatus::Running
             || attempt.started_at.plus(attempt.duration) >= start
@@ -140,6 +145,7 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
             AttemptStatus::Cancelled => ("cancelled", attempt.started_at.plus(attempt.duration)),
             _ => ("failed", attempt.started_at.plus(attempt.duration)),
         };
+
         let reason = attempt.reason.map(exit_reason).unwrap_or_default();
         let status = attempt_status_label(attempt.status);
         let tooltip = format!("attempt {}: {status} {reason}", attempt.number);
@@ -153,6 +159,7 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
             ));
         }
     }
+
     if let (true, Some(started_at)) = (row.attempts.is_empty(), row.started_at) {
         let status_label = display::node_status_label(row.status).to_owned();
         add(
@@ -162,6 +169,7 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
             status_label,
         );
     }
+
     if let (NodeStatus::Waiting | NodeStatus::Ready, Some(from)) = (row.status, last) {
         bars.push(Bar {
             class: "ready",
@@ -170,6 +178,7 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
             tooltip: format!("waiting for {}", format_elapsed(from, now)),
         });
     }
+
     if !earlier_attempts.is_empty() {
         let tooltip = format!("before the retry: {}", earlier_attempts.join(", "));
         bars.insert(

@@ -80,6 +80,7 @@ pub trait Exporter {
                 limitation,
             })
         };
+
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
         for (key, limitation) in unsupported_settings(&graph.settings, self.manages_runs()) {
             reject(PipelineElement::Setting(key), limitation);
@@ -91,12 +92,14 @@ pub trait Exporter {
                     LOGICAL_TIME,
                 );
             }
+
             if self.is_input(parameter) && !parameter.name.chars().all(is_plain) {
                 reject(
                     PipelineElement::Parameter(parameter.name.clone()),
                     PARAMETER_NAME,
                 );
             }
+
             if parameter.kind.is_data() {
                 reject(
                     PipelineElement::Parameter(parameter.name.clone()),
@@ -109,6 +112,7 @@ pub trait Exporter {
                 );
             }
         }
+
         for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
             for node in section.nodes() {
                 let limitation = match section.kind(node) {
@@ -134,6 +138,7 @@ pub trait Exporter {
                 }
             }
         }
+
         unsupported.extend(self.check_graph(graph));
         if unsupported.is_empty() {
             Ok(self.render(request))

@@ -92,6 +92,7 @@ pub fn fingerprints(
         .zip(parsed)
         .collect();
     let fingerprints: Fingerprints = selection::fingerprints(&program, entry).into();
+
     // Another caller may be able to read what this one could not.
     if outlines.iter().all(Option::is_some) {
         let mut memo = memo();

@@ -124,6 +124,7 @@ impl Reader {
                 });
             }
         }
+
         let references = References::of_statement(statement);
         if !matches!(role, Role::MainBlock) {
             self.forget(&references);
@@ -135,11 +136,13 @@ impl Reader {
                 known.and_modify(|known| *known = None).or_insert(own);
             }
         }
+
         match &role {
             Role::Pipeline(name) => _ = self.bindings.insert(name.clone(), Binding::Pipeline),
             Role::Launch(name) => self.launched = Some(name.clone()),
             _ => {}
         }
+
         let digest = digest(&ComparableStmt::from(statement));
         self.outline.parts.push(Part {
             role,
@@ -172,6 +175,7 @@ impl Reader {
         let (own, None) = (self.decorator_name(others.next()?)?, others.next()) else {
             return None;
         };
+
         let role = match &*own {
             PIPELINE_DECORATOR => Role::Pipeline(name.to_owned()),
             own if TASK_DECORATORS.contains(&own) => Role::Task {
@@ -180,6 +184,7 @@ impl Reader {
             },
             _ => return None,
         };
+
         match statement {
             Stmt::FunctionDef(function) => Some((role, evaluated_by(function))),
             // A base class can register its subclasses.
@@ -250,6 +255,7 @@ impl Reader {
             Stmt::ClassDef(class) => &mut class.decorator_list[..],
             _ => &mut [],
         };
+
         for decorator in decorators {
             if self
                 .decorator_name(decorator)
@@ -385,6 +391,7 @@ fn is_main_block(statement: &Stmt) -> bool {
     let Expr::Compare(test) = &*block.test else {
         return false;
     };
+
     let is_test = |name: &Expr, text: &Expr| {
         name.as_name_expr()
             .is_some_and(|it| it.id.as_str() == "__name__")
@@ -392,6 +399,7 @@ fn is_main_block(statement: &Stmt) -> bool {
                 .as_string_literal_expr()
                 .is_some_and(|it| it.value.to_str() == "__main__")
     };
+
     let ([CmpOp::Eq], [right]) = (&*test.ops, &*test.comparators) else {
         return false;
     };

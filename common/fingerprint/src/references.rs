@@ -137,6 +137,7 @@ impl<'a> Collector<'a> {
         else {
             return;
         };
+
         for path in paths {
             let is_bound = bound.contains(path[0]);
             // Until a class has bound a name, it finds the global one.
@@ -207,6 +208,7 @@ impl<'a> Collector<'a> {
         } else {
             bound.to_owned()
         };
+
         self.found.has_star_import |= name == "*" && from != Some("dagmar");
         self.check_name(&name);
         self.reflect_if(match from {
@@ -218,6 +220,7 @@ impl<'a> Collector<'a> {
             Some(scope) => _ = scope.global.insert(bound),
             None => self.bind(bound),
         }
+
         let is_from_namesake = from.is_some_and(|module| last(module) == name);
         self.found.imports.push(Import {
             alias: bound.to_owned(),
@@ -259,6 +262,7 @@ impl<'a> Visitor<'a> for Collector<'a> {
                 for it in function.type_params.iter() {
                     self.visit_type_params(it);
                 }
+
                 self.visit_parameters(&function.parameters);
                 for it in function.returns.iter() {
                     self.visit_expr(it);
@@ -311,6 +315,7 @@ impl<'a> Visitor<'a> for Collector<'a> {
             }
             return self.add_path(path);
         }
+
         match expression {
             Expr::Lambda(lambda) => {
                 let parameters = lambda.parameters.as_deref();

@@ -85,6 +85,7 @@ impl<'a> Selection<'a> {
                 Role::MainBlock => {}
             }
         }
+
         while let Some((name, reason)) = this.pending.pop() {
             this.select(name, reason);
         }
@@ -165,12 +166,14 @@ impl<'a> Selection<'a> {
                     continue;
                 }
             };
+
             // An import fails without the name.
             if counts || self.imports.required.contains(name.as_str()) {
                 rest.push(Entry::Definition(name));
             }
             definitions.extend(counts.then(|| (name.clone(), hash)));
         }
+
         Some(Fingerprint {
             definitions,
             rest: digest(&rest),
@@ -223,6 +226,7 @@ impl<'a> Imports<'a> {
                 }
             }
         }
+
         let mut pending = Vec::from_iter(this.modules.iter().copied());
         while let Some(name) = pending.pop() {
             let found = aliases.remove(name).unwrap_or_default();
@@ -244,6 +248,7 @@ impl<'a> Imports<'a> {
             };
             let depth = path.iter().enumerate().take_while(is_module).count();
             names.extend(path.iter().take(depth + 1).map(String::as_str));
+
             // Whoever gets a module as a value can take anything from it.
             if depth > 0
                 && path

@@ -24,6 +24,7 @@ pub fn with_statements<T>(source: &[u8], visit: impl FnOnce(&[Stmt]) -> T) -> Op
     if text.contains('\0') || declares_other_encoding(text) || may_have_surrogates(text) {
         return None;
     }
+
     stacker::grow(
         STACK_BYTES + text.len() * STACK_BYTES_PER_SOURCE_BYTE,
         || {

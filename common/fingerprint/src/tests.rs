@@ -72,6 +72,7 @@ fn changes_for(entry: &EntryPoints, [flow, util]: [&str; 2], [from, to]: [&str; 
     let (Some(old), Some(new)) = (old, new) else {
         return "bytes".to_owned();
     };
+
     let changed = old
         .definitions
         .iter()
@@ -130,10 +131,12 @@ fn common_code_and_the_own_task_count() {
     ] {
         assert_eq!(changes(FLOW, edit), expected, "{edit:?}");
     }
+
     assert_eq!(
         changes(&with_body("return f'{train=}'"), ["train=", "train = "]),
         "own"
     );
+
     let moved = format!("{}LIMIT = 10", FLOW.replace("LIMIT = 10", ""));
     assert_eq!(changes(FLOW, [FLOW, &moved]), "rest");
 }
@@ -180,6 +183,7 @@ fn a_task_counts_if_its_name_occurs_elsewhere() {
         assert_eq!(changes(&with_body(body), FIT), "fit", "{body}");
         assert_eq!(changes(&with_body(body), CLASS), "", "{body}");
     }
+
     for end in [
         "__all__ = ['fit']",
         "REGISTRY = {'linear': fit}",
@@ -193,6 +197,7 @@ fn a_task_counts_if_its_name_occurs_elsewhere() {
             "{end}"
         );
     }
+
     assert_eq!(
         changes(FLOW, ["# END", "@dg.task\ndef helper(): pass"]),
         "rest"
@@ -245,6 +250,7 @@ fn names_are_followed_through_imports() {
             "{util}"
         );
     }
+
     let alias = [FLOW, "from flow import fit as f"];
     assert_eq!(changes_for(&entry("f"), alias, FIT), "fit");
     assert_eq!(
@@ -463,6 +469,7 @@ fn a_source_is_read_once_and_verified() {
         };
         fingerprints(&modules, &entry(function), &read)[0].is_some()
     };
+
     assert!(!is_known("a", b"edited = 1"));
     assert!(is_known("a", source) && is_known("a", b"") && is_known("b", b""));
     assert_eq!(reads.get(), 2);
@@ -475,12 +482,14 @@ fn a_definition_is_isolated_if_one_statement_binds_it() {
     for edit in [FIT, ["retry=3", ""], ["# OWN", ""], ["LIMIT = 10", ""]] {
         assert_eq!(own(edit), Some(original), "{edit:?}");
     }
+
     for edit in [
         ["helper(train)", "1"],
         ["@dg.task(cache", "@timed\n@dg.task(cache"],
     ] {
         assert_ne!(own(edit).unwrap(), original, "{edit:?}");
     }
+
     for end in [
         "own = timed(own)",
         "from a import own",

@@ -178,6 +178,7 @@ impl Destinations {
         else {
             return Ok(());
         };
+
         let mut error = Error::new(Code::Usage, format!("{refusal} under `notify`"));
         if !refusal.defined.is_empty() {
             error = error.with_help(format!(
@@ -185,6 +186,7 @@ impl Destinations {
                 refusal.defined.join(", ")
             ));
         }
+
         if !self.namespace.is_default() {
             let flag = format!("--notifier {}:{}=URL", self.namespace, sanitize(name));
             return Err(error.with_help(format!("start the coordinator with {flag}")));
@@ -231,6 +233,7 @@ impl Destinations {
                 );
             }
         };
+
         let resolved = address
             .map(|address| self.resolve(kind, address, defined))
             .transpose();
@@ -283,6 +286,7 @@ impl Destinations {
                 env::var(name).map_err(|_| RefusalReason::Unset(name.clone()))?
             }
         };
+
         let endpoint = Endpoint::parse(kind, &text).map_err(RefusalReason::Invalid)?;
         let origin = if is_trusted {
             DestinationOrigin::TrustedRun
@@ -294,6 +298,7 @@ impl Destinations {
         } else {
             return Err(RefusalReason::NotAllowed);
         };
+
         endpoint
             .open(kind, origin, None)
             .map_err(RefusalReason::Invalid)
@@ -333,6 +338,7 @@ impl Endpoint {
             }
             Endpoint::Plugin(plugin) => (plugin.to_string(), plugin.type_name()),
         };
+
         let sink: Arc<dyn RunSink> = match (kind, self) {
             (SinkKind::Notifier, Endpoint::Web(url)) => {
                 let format = format.unwrap_or_else(|| MessageFormat::default_for(&url));
@@ -345,6 +351,7 @@ impl Endpoint {
             (SinkKind::Catalog, Endpoint::Plugin(plugin)) => Arc::new(CatalogPlugin(plugin)),
             _ => return Err(InvalidDestination::Kind(kind)),
         };
+
         let key = |address: String| format!("{origin:?} {kind} {address}");
         let shared_host = (origin != DestinationOrigin::Operator).then(|| key(host));
         Ok(Destination {
@@ -502,18 +509,21 @@ impl From<DestinationRefusal> for Error {
                 "a URL must match `--allow-url`; files and plugins are selected by name",
             ),
         };
+
         if !refusal.defined.is_empty() {
             let names = refusal.defined.join(", ");
             error = error.with_help(format!(
                 "set `name` in the configuration to one of: {names}"
             ));
         }
+
         let namespace = refusal.namespace;
         let grant = if namespace.is_default() {
             String::new()
         } else {
             format!("{namespace}:")
         };
+
         let flag = kind.to_string().replace(' ', "-");
         error.with_help(format!(
             "dagmar coordinator --{flag} {grant}NAME=TARGET    to define one, as the operator"

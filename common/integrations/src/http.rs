@@ -75,6 +75,7 @@ impl BlockingHttpClient {
             } else {
                 serde_json::from_slice(&body)
             };
+
             match json {
                 Ok(json) if status.is_success() => Ok(json),
                 Err(_) if status.is_success() => Err(HttpError {

@@ -98,6 +98,7 @@ impl MlflowClient {
             }
             Err(error) => return Err(self.describe_error(&error)),
         };
+
         let run = json!({ "experiment_id": id, "run_name": name, "start_time": timestamp });
         let run = self
             .post("runs/create", &run)
@@ -165,6 +166,7 @@ impl MlflowClient {
                 body: Json::Null,
             });
         }
+
         let mut headers = vec![("content-type", "application/json")];
         headers.extend(
             self.authorization

@@ -137,6 +137,7 @@ fn parse(stdout: &[u8]) -> Result<Json, Failure> {
         Some(other) => return Err(Failure::Version(other)),
         None => return Err(Failure::Invalid("an object with a number in `protocol`")),
     }
+
     match (response["error"].take(), response["result"].take()) {
         (Json::String(message), _) => Err(Failure::Reported(message)),
         (Json::Null, result @ Json::Object(_)) => Ok(result),

@@ -102,6 +102,7 @@ fn from_aws(
         };
         return Ok(names.iter().map(get).collect());
     }
+
     let object: Json = serde_json::from_str(&manager.get(location)?)
         .map_err(|_| format!("the secret `{location}` is not a JSON object"))?;
     let get = |name: &&str| match &object[format!("{prefix}{name}")] {

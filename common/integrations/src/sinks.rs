@@ -144,6 +144,7 @@ impl EndedRun<'_> {
                 ((true, ended, artifact::position(value)), found),
             );
         }
+
         let mut ordered: Vec<_> = by_key.into_values().collect();
         ordered.sort_by(|(a, _), (b, _)| a.cmp(b));
         let artifacts = ordered
@@ -182,6 +183,7 @@ impl EndedRun<'_> {
                     location,
                 });
             }
+
             let is_last = remaining.peek().is_none();
             send(ArtifactBatch {
                 files: batch,
@@ -227,6 +229,7 @@ impl EndedRun<'_> {
             }
             writer.entry(entry).map_err(to_error)?;
         }
+
         writer
             .finish()
             .and_then(|mut out| out.flush())

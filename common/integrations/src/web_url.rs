@@ -53,6 +53,7 @@ impl WebUrl {
         else {
             return false;
         };
+
         let rest = rest.to_ascii_lowercase();
         url.origin() == allowed.origin()
             && (url.username(), url.password()) == ("", None)

@@ -125,6 +125,7 @@ impl Gauges {
             "Resident memory size",
             bytes,
         );
+
         // A counter, but one that the kernel keeps.
         let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
         self.name = "process_cpu_seconds_total";

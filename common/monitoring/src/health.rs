@@ -157,6 +157,7 @@ impl Health {
                     .extend(message.map(|message| (result.check.name, message.clone())));
             }
         }
+
         state.results = results;
         state.updated_at = Some(now);
         changes

@@ -100,6 +100,7 @@ impl RunContext {
                 return Err(InvalidContext::TooLong(field));
             }
         }
+
         let require = |field, is_valid: bool| {
             if is_valid {
                 Ok(())
@@ -107,12 +108,14 @@ impl RunContext {
                 Err(InvalidContext::Malformed(field))
             }
         };
+
         self.namespace()?;
         require("jobs", self.jobs != Some(0))?;
         require(
             "notifier.target",
             self.notifier.is_none() || self.notifier_address().is_some(),
         )?;
+
         // The outbox of alerts keeps a copy.
         let notifier_size = self
             .notifier
@@ -121,6 +124,7 @@ impl RunContext {
         if notifier_size > RUN_CONTEXT_NAME_BYTES_MAX {
             return Err(InvalidContext::TooLong("notifier"));
         }
+
         require(
             "tracker.target",
             self.tracker.is_none() || self.tracker_address().is_some(),
@@ -132,6 +136,7 @@ impl RunContext {
             let target = store.as_ref().and_then(|store| store.target.as_ref());
             require(field, target.is_none_or(|target| target.address.is_some()))?;
         }
+
         let original = self.original_run_id.as_deref();
         require(
             "original_run_id",
@@ -146,6 +151,7 @@ impl RunContext {
             let is_valid = check_run_id(original_run_id).is_ok() && recorded_results.is_some();
             require("reproduction", is_valid)?;
         }
+
         for replaced in &self.replaced_snapshots {
             require("replaced_snapshots", replaced.until.is_some())?;
         }
@@ -159,6 +165,7 @@ impl RunContext {
                 checkpoint.key.is_some() && checkpoint.tree.is_some(),
             )?;
         }
+
         if let Some(PrecedingSteps {
             state,
             failures_json,
@@ -340,6 +347,7 @@ mod tests {
             change(&mut context);
             context.validate().unwrap_err().to_string()
         };
+
         assert!(
             error_after(|context| context.pipeline_name = "x".repeat(5_000))
                 .contains("`pipeline_name`")

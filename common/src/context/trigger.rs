@@ -29,6 +29,7 @@ impl RunContext {
         let Some(deployment) = &self.deployment else {
             return events;
         };
+
         let runs = deployment.upstream_runs.join(", ");
         let user = self
             .owner()
@@ -39,6 +40,7 @@ impl RunContext {
             _ if runs.is_empty() => {}
             _ => events.push(format!("success of {runs}")),
         }
+
         let parent = deployment.parent.iter();
         events.extend(parent.map(|it| {
             format!(

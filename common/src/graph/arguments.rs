@@ -148,6 +148,7 @@ impl Task {
                 arguments,
             });
         }
+
         let values = |name: &str| match arguments.as_ref().and_then(|view| view.get(name)) {
             Some((_, value)) => Some(value.clone()),
             None => scope(name),
@@ -163,12 +164,14 @@ impl Task {
                 .and_then(|it| charge(it, &mut budget));
             *pattern = result.map_err(|error| BindError::in_template("catalog", pattern, error))?;
         }
+
         for value in variables.filter(|text| !Template(text).is_plain()) {
             let result = self
                 .bind_variable(value, &values)
                 .and_then(|it| charge(it, &mut budget));
             *value = result.map_err(|error| BindError::in_template("env", value, error))?;
         }
+
         Ok(BoundTask {
             task: Arc::new(task),
             arguments,

@@ -65,6 +65,7 @@ impl GraphAssembler {
                 })
             }
         };
+
         verification
             .verifier
             .advance(&verification.graph, &mut units)?;
@@ -83,6 +84,7 @@ impl GraphAssembler {
         else {
             return Err(DecodeError::Malformed("the input is empty".to_owned()));
         };
+
         for (section, derived) in graph.sections.iter_mut().zip(verifier.derived) {
             section.incoming = derived.incoming;
             section.ranks = derived.ranks;

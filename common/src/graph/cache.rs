@@ -50,6 +50,7 @@ impl CachePolicy {
         {
             return Err("the entries of `ignore_env` are invalid, unsorted or too many");
         }
+
         if self
             .ttl
             .is_some_and(|ttl| ttl == Span(0) || ttl > TIME_LIMIT_MAX)
@@ -71,6 +72,7 @@ mod tests {
             ..CachePolicy::default()
         };
         assert_eq!(ignoring(&["A", "CI_*"]).verify(), Ok(()));
+
         let long = "A".repeat(IGNORED_VARIABLE_BYTES_MAX + 1);
         for patterns in [&["B", "A"][..], &["A", "A"], &[""], &["A=1"], &[&long]] {
             assert!(ignoring(patterns).verify().is_err(), "{patterns:?}");

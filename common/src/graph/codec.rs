@@ -271,6 +271,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
         }),
         Function::Noop => Wire::Noop(wire::Noop {}),
     };
+
     wire::Task {
         function: Some(function),
         arguments: task.arguments.as_ref().map(|arguments| wire::Arguments {
@@ -372,6 +373,7 @@ fn return_from_wire(message: wire::Return) -> Result<Return, DecodeError> {
             return Err(malformed("a returned value has an unknown kind"));
         }
     };
+
     let declared = message
         .declared_type
         .map(type_from_wire)
@@ -490,6 +492,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         Some(Wire::Noop(wire::Noop {})) => Function::Noop,
         None => return Err(malformed("a task has an unknown function")),
     };
+
     let Some(resources) = message.resources else {
         return Err(malformed("a task is missing its resources"));
     };
@@ -640,6 +643,7 @@ pub(super) fn parameter_from_wire(message: wire::Parameter) -> Result<Parameter,
             return Err(DecodeError::NotCanonical);
         }
     }
+
     Ok(Parameter {
         name: message.name,
         kind,
@@ -746,6 +750,7 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             index_as: index_as.clone(),
         }),
     };
+
     wire::Composite {
         mode: Some(mode),
         fail_fast: composite.fail_fast,
@@ -824,6 +829,7 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
         },
         None => return Err(malformed("a composite has an unknown mode")),
     };
+
     Ok(Composite {
         mode,
         fail_fast: message.fail_fast,
@@ -837,6 +843,7 @@ fn map_from_wire(map: wire::Map) -> Result<CompositeMode, DecodeError> {
         let dimensions = map.matrix.into_iter().map(dimension_from_wire);
         ItemSource::Matrix(dimensions.collect::<Result<_, _>>()?)
     };
+
     let iterate_as = Some(map.iterate_as).filter(|name| !name.is_empty());
     Ok(CompositeMode::Map {
         body: SectionNo(map.body),
@@ -880,6 +887,7 @@ fn dimension_from_wire(message: wire::Dimension) -> Result<Dimension, DecodeErro
         },
         None => return Err(malformed("a key of a matrix has no values")),
     };
+
     Ok(Dimension {
         key: message.key,
         values,

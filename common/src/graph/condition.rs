@@ -51,6 +51,7 @@ impl Graph {
             if previous.is_some_and(|previous| previous >= condition.sort_key()) {
                 return violation(index, "is out of order");
             }
+
             let section = self.sections.get(condition.section.0 as usize);
             let Some(section) = section.filter(|rows| condition.node.0 < rows.len()) else {
                 return violation(index, "belongs to no node");
@@ -58,6 +59,7 @@ impl Graph {
             if section.kind(condition.node).is_terminal() {
                 return violation(index, "belongs to a terminal");
             }
+
             let length = condition.when.as_ref().map_or(1, String::len);
             if !(1..=CONDITION_BYTES_MAX).contains(&length) {
                 return violation(index, "is empty or too long");
@@ -66,6 +68,7 @@ impl Graph {
             if is_approval && condition.finalizer.is_some() {
                 return violation(index, "makes an approval a finalizer");
             }
+
             let exists = |name: &NodeNo| name.0 < section.len();
             if !condition.referenced_steps.is_sorted_by(|a, b| a < b)
                 || !condition.referenced_steps.iter().all(exists)
@@ -89,6 +92,7 @@ impl Graph {
                 }
                 continue;
             }
+
             let is_finalizer = |node| {
                 let condition = self.condition(condition.section, node);
                 condition.is_some_and(|condition| condition.finalizer.is_some())

@@ -96,6 +96,7 @@ impl StreamingDecoder {
                 Some(open) => open.begin_column(rest, &mut self.meter)?,
                 None => self.begin_field(rest)?,
             };
+
             used += consumed;
             let is_complete =
                 |open: &mut OpenSection| open.remaining == 0 && open.column_remaining == 0;
@@ -118,6 +119,7 @@ impl StreamingDecoder {
         if is_first && tag != (1 << 3 | VARINT) {
             return Err(malformed("the version is missing"));
         }
+
         let repeats = matches!(field, 4..=7 | 10..=12);
         if field > 14 || field < self.field || (field == self.field && !repeats) {
             return Err(DecodeError::NotCanonical);
@@ -131,6 +133,7 @@ impl StreamingDecoder {
         {
             return Err(malformed("a field has the wrong type"));
         }
+
         let Some((value, length)) = read_varint(&bytes[used..])? else {
             return Ok(0);
         };
@@ -166,6 +169,7 @@ impl StreamingDecoder {
             Ok(text) => Ok(text.to_owned()),
             Err(_) => Err(malformed("a string is not valid UTF-8")),
         };
+
         match field {
             2 => self.graph.name = text()?,
             3 => self.graph.description = text()?,
@@ -229,11 +233,13 @@ impl OpenSection {
         let Some((length, length_bytes)) = read_varint(&bytes[used..])? else {
             return Ok(0);
         };
+
         let field = tag >> 3;
         let used = used + length_bytes;
         if field <= self.field || field > 8 || length == 0 {
             return Err(DecodeError::NotCanonical);
         }
+
         let remaining = self
             .remaining
             .checked_sub(used as u64)
@@ -242,6 +248,7 @@ impl OpenSection {
             Some(remaining) if tag & 7 == LENGTH => self.remaining = remaining,
             _ => return Err(malformed("a column is longer than its section")),
         }
+
         meter.add_column(field, length)?;
         self.field = field;
         self.column_remaining = length as usize;

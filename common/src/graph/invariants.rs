@@ -119,12 +119,14 @@ impl Section {
             found,
             max,
         };
+
         if nodes > SECTION_NODES_MAX {
             return Err(too_many("nodes", nodes, SECTION_NODES_MAX));
         }
         if edges > SECTION_EDGES_MAX {
             return Err(too_many("edges", edges, SECTION_EDGES_MAX));
         }
+
         let equal = self.name_ends.len() == nodes
             && self.heads.len() == nodes
             && self.edge_ends.len() == nodes
@@ -198,6 +200,7 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
         }
         CompositeMode::Parallel { .. } => {}
     }
+
     if !parameters.into_iter().all(parameter::is_name) {
         return Err("invalid parameter name");
     }
@@ -207,6 +210,7 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
             return Err("invalid or duplicate branch name");
         }
     }
+
     if composite.sections().is_empty() && !composite.is_dynamic() {
         return Err("no branches are defined");
     }
@@ -242,6 +246,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
             return Err("the entries of `with` are unsorted");
         }
     }
+
     verify_environment(&task.environment)?;
     secrets::verify(&task.secrets)?;
     if !task
@@ -251,6 +256,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     {
         return Err("invalid name in `returns`");
     }
+
     let catalog = &task.catalog;
     let patterns = catalog
         .get
@@ -261,6 +267,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     if patterns.any(|pattern| PathPattern::validate(&pattern).is_err()) {
         return Err("a catalog pattern is malformed or outside the working directory");
     }
+
     task.placement.verify()?;
     if let Some(poll) = task.poll {
         if poll.every == Span(0) || poll.timeout == Some(Span(0)) {
@@ -270,12 +277,14 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
             return Err("a polled task must be idempotent, without a cache or retries");
         }
     }
+
     if let Some(cache) = &task.cache {
         cache.verify()?;
         if task.guarantees.at_most_once {
             return Err("a task that is not idempotent cannot be cached");
         }
     }
+
     if !(1..=ATTEMPTS_MAX).contains(&task.max_attempts) {
         return Err("the number of attempts is out of range");
     }
@@ -285,12 +294,14 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     {
         return Err("the initial backoff is zero or exceeds the maximum");
     }
+
     if !task.retry_on.is_sorted_by(|item, next| item < next) || task.retry_on.first() == Some(&0) {
         return Err("the exit codes to retry on are unsorted or include 0");
     }
     if task.time_limit == Some(Span(0)) {
         return Err("the timeout is zero");
     }
+
     if task
         .mutex
         .as_ref()
@@ -298,6 +309,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     {
         return Err("the mutex name is invalid, or the task is not exclusive");
     }
+
     if task
         .pool
         .as_ref()
@@ -305,6 +317,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     {
         return Err("the pool name is invalid, or the task also has a mutex");
     }
+
     if task.guarantees.exclusive && task.resident_function().is_some() {
         return Err("an exclusive task cannot reuse its process");
     }
@@ -324,6 +337,7 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
     {
         verify_argv(argv)?;
     }
+
     if let TaskCommand::Notebook(Notebook {
         path,
         output_path,
@@ -346,6 +360,7 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
             Err("invalid notebook path")
         };
     }
+
     if let TaskCommand::Python(function) = command {
         let PythonFunction {
             path,
@@ -372,6 +387,7 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
             Err("invalid Python function")
         };
     }
+
     let TaskCommand::Script { text, .. } = command else {
         return Ok(());
     };
@@ -381,6 +397,7 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
     if text.contains('\0') {
         return Err("the script contains a NUL character");
     }
+
     if text.len() > SCRIPT_BYTES_MAX {
         Err("the script is too long")
     } else {
@@ -395,6 +412,7 @@ fn verify_argv(argv: &[String]) -> Result<(), &'static str> {
     if argv.iter().any(|argument| argument.contains('\0')) {
         return Err("the command contains a NUL character");
     }
+
     let bytes: usize = argv.iter().map(String::len).sum();
     let longest = argv.iter().map(String::len).max().unwrap_or_default();
     let is_long = bytes > COMMAND_BYTES_MAX || longest > COMMAND_ARGUMENT_BYTES_MAX;
@@ -417,6 +435,7 @@ fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str>
     if !env.iter().all(is_allowed) || !env.is_sorted_by(|one, next| one.0 < next.0) {
         return Err("invalid variable in `env`");
     }
+
     if env
         .iter()
         .map(|(name, value)| name.len() + value.len())
@@ -425,12 +444,14 @@ fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str>
     {
         return Err("`env` is too large");
     }
+
     if working_dir
         .as_ref()
         .is_some_and(|path| path.is_empty() || path.contains('\0'))
     {
         return Err("the working directory is empty or contains a NUL character");
     }
+
     if container.as_ref().is_some_and(|image| !is_image(image)) {
         return Err("invalid container image name");
     }
@@ -445,6 +466,7 @@ fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str>
         if pin.as_ref().is_some_and(|pin| !pin.is_valid()) {
             return Err("the Python environment has a malformed pinned version");
         }
+
         let mut texts = packages.iter().chain([requirements, lockfile]);
         let has_version = version.is_empty() || PythonEnvironment::is_version(version);
         if !has_version || texts.any(|text| text.contains('\0')) {
@@ -510,6 +532,7 @@ pub fn check_step_name(name: &str) -> Result<(), StepNameError> {
     if name.len() > STEP_NAME_BYTES_MAX {
         return Err(StepNameError::TooLong);
     }
+
     for c in name.chars() {
         match c {
             '.' | '%' => return Err(StepNameError::Separator(c)),

@@ -129,6 +129,7 @@ impl MapItems {
                 .iter()
                 .map(|dimension| dimension.key.as_str())
         };
+
         let mut names = HashSet::new();
         let is_scalar = |dimension: &Dimension| match &dimension.values {
             DimensionValues::Parameter(_) => false,
@@ -175,6 +176,7 @@ impl fmt::Display for MapItems {
                 write!(f, "each {}", keys.join(" × "))?;
             }
         }
+
         if let Some(glob) = &self.glob {
             write!(f, " ({glob})")?;
         }

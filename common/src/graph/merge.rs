@@ -30,6 +30,7 @@ impl Graph {
             composite.for_each_section_mut(|section| *section = renumber(*section));
             self.composites.push(composite);
         }
+
         for mut section in other.sections {
             section.map_kinds(|kind| match kind {
                 NodeKind::Task(task) => NodeKind::Task(tasks[task.0 as usize]),
@@ -41,6 +42,7 @@ impl Graph {
             });
             self.sections.push(section);
         }
+
         self.fail_fast
             .extend(other.fail_fast.into_iter().map(renumber));
         self.conditions
@@ -76,6 +78,7 @@ impl Graph {
                 "steps are nested more than {PIPELINE_DEPTH_MAX} levels deep"
             ));
         }
+
         let body = SectionNo(self.sections.len() as u32);
         let mode = match self.section(parent).kind(node) {
             NodeKind::Composite(composite) => Some(&mut self.composites[composite.0 as usize].mode),
@@ -84,12 +87,14 @@ impl Graph {
         let Some(CompositeMode::Dynamic { sections, .. }) = mode else {
             return Err("only a step of `type: section` can run a generated section".to_owned());
         };
+
         if sections.len() >= DYNAMIC_SECTIONS_MAX {
             return Err(format!(
                 "a step can run at most {DYNAMIC_SECTIONS_MAX} different generated sections; pass \
                  the values that differ under `with`"
             ));
         }
+
         sections.push(DynamicSection {
             source_digest: source,
             body,
@@ -100,6 +105,7 @@ impl Graph {
                 .map(|(outer, node)| (SectionNo(body.0 + outer.0), node));
             rows.parent = nested.or(Some((parent, node)));
         }
+
         self.graft(section, |tasks, task| {
             tasks.push(task);
             TaskNo(tasks.len() as u32 - 1)
@@ -119,6 +125,7 @@ impl Graph {
                 sections.clone_from(dynamic);
             }
         }
+
         let is_new = |section: SectionNo| section.0 as usize >= submitted.sections.len();
         extended
             .tasks

@@ -256,6 +256,7 @@ mod tests {
         for text in ["2026-12-01", "\"2026-12-01\""] {
             check(date, text, Some("\"2026-12-01\""));
         }
+
         for text in [
             "2026-02-30",
             "20261201",
@@ -264,6 +265,7 @@ mod tests {
         ] {
             check(date, text, None);
         }
+
         for text in [
             "2026-12-01T06:00:00Z",
             "2026-12-01T06:00:00+01:00",
@@ -271,6 +273,7 @@ mod tests {
         ] {
             check(datetime, text, Some(&format!("\"{text}\"")));
         }
+
         for text in [
             "2026-12-01",
             "2026-12-01T25:00:00Z",

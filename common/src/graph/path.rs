@@ -29,6 +29,7 @@ impl Graph {
                 }
             }
         }
+
         for (section, parent) in self.sections.iter_mut().zip(parents) {
             section.parent = parent;
         }
@@ -45,6 +46,7 @@ impl Graph {
             ancestors.push((parent, composite, current));
             current = parent;
         }
+
         let mut path = String::new();
         for (depth, (parent, composite, body)) in ancestors.iter().rev().enumerate() {
             path.push_str(self.section(*parent).name(*composite));
@@ -73,6 +75,7 @@ impl Graph {
                 .iter()
                 .position(|section| *section == body)
         };
+
         match index {
             Some(index) => composite.frame_key(*index, body),
             None if composite.is_numbered() && composite.reducer() != Some(body) => "*".into(),
@@ -112,6 +115,7 @@ impl Graph {
                 });
                 return Some(components);
             };
+
             let NodeKind::Composite(composite) = self.section(section).kind(node) else {
                 return None;
             };
@@ -157,6 +161,7 @@ impl Graph {
             let NodeKind::Composite(composite) = section.kind(node) else {
                 return false;
             };
+
             let composite = self.composite(composite);
             match self.find_frame(composite, key, parts.peek().copied()) {
                 Some((_, body)) => section = self.section(body),
@@ -198,6 +203,7 @@ impl Graph {
         let Some((this, other)) = fork else {
             return false;
         };
+
         if this.node != other.node {
             let ends_section = |component: &PathComponent| {
                 let condition = self.condition(component.section, component.node);
@@ -205,6 +211,7 @@ impl Graph {
             };
             return self.leads_to(this, other.node) || ends_section(other) && !ends_section(this);
         }
+
         match self.section(this.section).kind(this.node) {
             // A reducer has the highest number.
             NodeKind::Composite(composite) => {
@@ -254,6 +261,7 @@ impl Graph {
         let Some((end, components)) = resolved else {
             return Vec::new();
         };
+
         let numbers = components
             .iter()
             .flat_map(|it| [self.section(it.section).rank(it.node), it.frame]);

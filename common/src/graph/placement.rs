@@ -210,6 +210,7 @@ impl Placement {
         if amounts.len() + requires.len() > PLACEMENT_ENTRIES_MAX {
             return Err("too many resources and labels");
         }
+
         if !amounts.is_sorted_by(|a, b| a.0 < b.0)
             || !amounts
                 .iter()
@@ -217,6 +218,7 @@ impl Placement {
         {
             return Err("invalid resource request");
         }
+
         let is_allowed =
             |(key, value): &(String, String)| is_resource_name(key) && is_label_value(value);
         if !requires.is_sorted_by(|a, b| a.0 < b.0) || !requires.iter().all(is_allowed) {
@@ -274,6 +276,7 @@ mod tests {
             let labels = pairs(&labels.collect::<Vec<_>>());
             assert_eq!(placement.allows(&labels), fits, "{labels:?}");
         };
+
         check(&[], false);
         check(&[("disk", "ssd")], false);
         check(&[("disk", "ssd"), ("zone", "b")], false);

@@ -46,6 +46,7 @@ impl Ranking {
                     self.ready.push(Reverse(*target));
                 }
             }
+
             if *budget == 0 {
                 return false;
             }
@@ -57,6 +58,7 @@ impl Ranking {
             let Some(node) = self.next(incoming.len()) else {
                 return true;
             };
+
             self.last_rank += 1;
             self.ranks[node.0 as usize] = self.last_rank;
             self.edges = section.edge_range(node);

@@ -96,6 +96,7 @@ impl Replay {
                 return Err(malformed("a replayed task has an unknown mode"));
             }
         };
+
         let results = message.results.try_into();
         let results = results.map_err(|_| malformed("a replayed task names no results"))?;
         Ok(Replay {
@@ -134,6 +135,7 @@ mod tests {
                 .replay
                 .map(|replay| replay.mode)
         };
+
         assert_eq!(mode(false, false), Some(ReplayMode::Required));
         assert_eq!(mode(false, true), None);
         assert_eq!(mode(true, true), Some(ReplayMode::Optional));

@@ -10,6 +10,7 @@ pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
         source: Some(source_kind_to_wire(from)),
         ..Default::default()
     };
+
     let Secrets {
         names,
         on_demand,
@@ -80,6 +81,7 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
         },
         None => return Err(malformed("unknown secrets provider")),
     };
+
     let others = message.other_sources.into_iter().map(from_wire);
     let others = others.map(|other| other.map(|other| (other.source, other.masked)));
     let other_sources = others.collect::<Result<_, _>>()?;

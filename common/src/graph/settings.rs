@@ -238,6 +238,7 @@ impl PipelineSettings {
         if !is_bounded {
             return Err(malformed("the settings of the pipeline are too large"));
         }
+
         let settings = PipelineSettings {
             partition: message.partition.map(partitioning_from_wire).transpose()?,
             triggers: Triggers {
@@ -274,6 +275,7 @@ impl PipelineSettings {
         if settings.max_runs == Some(0) || spans.iter().flatten().any(|it| *it > TIME_LIMIT_MAX) {
             return Err(malformed("a setting of the pipeline is out of range"));
         }
+
         let is_canonical = !settings.is_empty()
             && success.is_sorted_by(|a, b| a < b)
             && settings
@@ -296,6 +298,7 @@ fn partitioning_from_wire(message: wire::Partitioning) -> Result<Partitioning, D
     if !crate::parameter::is_name(&message.name) {
         return Err(malformed("invalid partition name"));
     }
+
     let wire::Partitioning {
         name,
         first,

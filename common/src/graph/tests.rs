@@ -87,6 +87,7 @@ fn random_graph(random: &mut Random) -> Graph {
         });
         graph.tasks.push(task);
     }
+
     graph.tasks.push(Task {
         function: Function::Process(TaskCommand::Argv(vec!["/bin/echo".into(), String::new()])),
         ..script("")
@@ -121,6 +122,7 @@ fn fill_section(random: &mut Random, graph: &mut Graph, number: SectionNo, depth
             }
             _ => NodeKind::Task(TaskNo(random.below(graph.tasks.len() as u32))),
         };
+
         let follows = (!chains.is_empty() && random.one_in(2))
             .then(|| random.below(chains.len() as u32) as usize);
         let node = section.node(&format!("s{index} ü"), kind, follows.is_none());
@@ -141,6 +143,7 @@ fn fill_section(random: &mut Random, graph: &mut Graph, number: SectionNo, depth
             chains.push(node);
         }
     }
+
     let fail = section.node("fail", NodeKind::Fail, false);
     for chain in chains {
         if random.one_in(2) {
@@ -181,12 +184,14 @@ fn corrupt_bytes_are_rejected_or_decode_to_a_valid_graph() {
                 Err(_) => rejected += 1,
             }
         }
+
         for length in 0..bytes.len() {
             if let Ok(graph) = decode(&bytes[..length]) {
                 assert_eq!(encode(&graph), bytes[..length]);
             }
         }
     }
+
     assert!(
         rejected > 1_000 && decoded > 100,
         "{rejected} rejected, {decoded} decoded"
@@ -338,6 +343,7 @@ fn every_rule_of_a_section_is_checked() {
     assert_violation(0, NodeViolation::Terminal, |s| {
         s.node("done", NodeKind::Success, true);
     });
+
     let two = graph_of(|s| {
         s.node("good", NodeKind::Success, false);
         s.node("fine", NodeKind::Success, false);
@@ -447,6 +453,7 @@ fn descriptions_are_appended_to_the_bytes_and_verified() {
             ..map_graph()
         }
     };
+
     let graph = described(&[(0, 1, "map"), (1, 0, "work")]);
     assert!(encode(&graph).starts_with(&encode(&map_graph())));
     assert_eq!(decode(&encode(&graph)).as_ref(), Ok(&graph));

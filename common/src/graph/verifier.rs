@@ -164,6 +164,7 @@ impl Verifier {
             self.tree.parents = vec![None; sections];
             self.tree.parents[0] = Some((0, SectionNo(0), NodeNo(0)));
         }
+
         let batch = next_batch(&(self.cursor..graph.composites.len()), *budget);
         *budget -= (batch.len() as u64).max(1);
         for index in batch.clone() {
@@ -191,6 +192,7 @@ impl Verifier {
             }
             Some(_) => {}
         }
+
         let nodes = rows.kinds.len();
         self.scratch = SectionScratch {
             incoming: vec![0; nodes],
@@ -223,12 +225,14 @@ impl Verifier {
                     {
                         return Err(VerifyError::Columns(section));
                     }
+
                     let is_valid = match rows.kind(node) {
                         NodeKind::Task(task) => (task.0 as usize) < graph.tasks.len(),
                         NodeKind::Composite(number) => (number.0 as usize) < graph.composites.len(),
                         NodeKind::Wait(number) => (number.0 as usize) < graph.waits.len(),
                         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => true,
                     };
+
                     if !is_valid {
                         return violation(node, NodeViolation::Reference);
                     }
@@ -289,6 +293,7 @@ impl Verifier {
         if batch.end < rows.kinds.len() {
             return Ok(false);
         }
+
         let section = SectionNo(self.section as u32);
         let violation = NodeViolation::DuplicateName;
         let to_error = |node| {
@@ -298,6 +303,7 @@ impl Verifier {
                 violation,
             })
         };
+
         self.scratch
             .names
             .first_duplicate()
@@ -338,6 +344,7 @@ impl Verifier {
             let task = TaskNo(index as u32);
             verify_task(&graph.tasks[index]).map_err(|rule| VerifyError::Task { task, rule })?;
         }
+
         self.cursor = batch.end;
         if batch.end < graph.tasks.len() {
             return Ok(false);
@@ -356,11 +363,13 @@ impl SectionScratch {
         let Some(index) = self.ranking.ranks[node.0 as usize].checked_sub(1) else {
             return Err(NodeViolation::Cycle);
         };
+
         self.order[index as usize] = node.0;
         let kind = rows.kind(node);
         if kind.is_terminal() && (rows.is_head(node) || !rows.edge_range(node).is_empty()) {
             return Err(NodeViolation::Terminal);
         }
+
         self.successes += u32::from(kind == NodeKind::Success);
         self.fails += u32::from(kind == NodeKind::Fail);
         Ok(())
@@ -447,6 +456,7 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
             rule,
         })?;
     }
+
     let sections = graph.fail_fast.iter().map(|section| section.0 as usize);
     if !graph
         .fail_fast
@@ -457,6 +467,7 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
     {
         return Err(VerifyError::FailFast);
     }
+
     for (index, wait) in graph.waits.iter().enumerate() {
         wait.verify()
             .map_err(|rule| VerifyError::Wait { index, rule })?;
@@ -478,6 +489,7 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
             });
         }
     }
+
     if graph.time_limit == Some(Span(0)) {
         Err(VerifyError::TimeLimit)
     } else {
@@ -513,6 +525,7 @@ impl Walk {
             *budget -= batch.len() as u64;
             return WalkStep::Edges(self.node, batch);
         }
+
         if self.next == rows.len() {
             return WalkStep::End;
         }

@@ -168,6 +168,7 @@ impl Wait {
         {
             return Err("the text is too long");
         }
+
         if self.show().len() > SHOWN_FILES_MAX {
             return Err("`show` has too many entries");
         }
@@ -178,6 +179,7 @@ impl Wait {
         if patterns.any(|pattern| PathPattern::validate(&pattern).is_err()) {
             return Err("a pattern in `show` is malformed or not relative");
         }
+
         match self {
             Wait::Duration(Span(0))
             | Wait::Approval {

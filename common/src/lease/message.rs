@@ -154,6 +154,7 @@ impl Hello {
         for (name, _) in &self.resources {
             bytes += ENTRY_BYTES + name.len();
         }
+
         if let NamespaceSet::Only(names) = &self.namespaces {
             bytes += ENTRY_BYTES * names.len();
         }

@@ -67,6 +67,7 @@ impl Outcome {
             TrialStatus::Failed(ExitReason::ProcessLimit) => (8, 0),
             TrialStatus::Failed(ExitReason::OutOfDisk) => (9, 0),
         };
+
         let mut hasher = WordHasher(fence.hash());
         hasher.write_words(&[kind, detail, started_at.0 as u64, duration.0]);
         for OutputValue { key, value, source } in outputs {
@@ -74,6 +75,7 @@ impl Outcome {
             hasher.write_text(key);
             hasher.write_text(value.raw_json());
         }
+
         if let Some(LogRange {
             fence,
             segment,
@@ -92,6 +94,7 @@ impl Outcome {
                 *dropped_bytes,
             ]);
         }
+
         if let Some(usage) = usage {
             hasher.write_words(&[4, usage.cpu_time.0, usage.peak_memory]);
             hasher.write_words(&[usage.requested_cpu_millis.into(), usage.requested_memory]);
@@ -205,6 +208,7 @@ mod tests {
             value: Value::infer(value),
             source,
         };
+
         let plain = Outcome {
             fence: Fence(7),
             status: TrialStatus::Succeeded,

@@ -143,6 +143,7 @@ pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
             });
             continue;
         };
+
         let keys = BTreeSet::from_iter(old.keys().chain(new.keys()));
         for key in keys
             .into_iter()
@@ -239,6 +240,7 @@ fn compare_step(
         };
         (name.clone(), output)
     };
+
     let mut outputs: Outputs = names.map(output).collect();
     let is_differing_artifact = |(name, output): &(String, OutputComparison)| {
         // A pattern such as `out/*` matches the name `out/`, but not every file below it.
@@ -247,6 +249,7 @@ fn compare_step(
     let Some(first) = outputs.iter().position(is_differing_artifact) else {
         return Ok(outputs);
     };
+
     let sides = pair.map(|node| node.map_or_else(Vec::new, |node| artifacts_in(&node.outputs)));
     if !sides.iter().any(|side| artifacts::has_tree(side)) {
         return Ok(outputs);
@@ -290,6 +293,7 @@ fn compare_files(
             OutputComparison::Different(counts),
         ));
     }
+
     if varying > 0 {
         outputs.push((
             display::format_count(varying, "file"),
@@ -332,12 +336,14 @@ pub fn pair_steps<'s>(left: &'s ComparedRun, right: &'s ComparedRun) -> Vec<Step
             .iter()
             .flatten()
             .any(|node| node.status == NodeStatus::Cancelled);
+
         // A removed step can share its position with its successor, and then comes first.
         let graph = if pair[1].is_some() {
             &right.graph
         } else {
             &left.graph
         };
+
         let ended = pair.iter().flatten().find_map(|node| node.end_index);
         (
             is_cancelled,
@@ -371,6 +377,7 @@ fn value_attributes(values: &[(Arc<str>, Value)], prefix: &str) -> Attributes {
     {
         attributes.insert(format!("{prefix}{name}"), describe_value(value));
     }
+
     for artifact in artifacts_in(values) {
         let mut text = format!("{:.12}", artifact.hash());
         if let Artifact::Tree(tree) = &artifact {
@@ -414,6 +421,7 @@ fn result_attributes(node: Option<&NodeRecord>) -> Attributes {
             attributes.insert(format!("metric {name}"), value.raw_json().to_owned());
         }
     }
+
     attributes.insert(
         "state".to_owned(),
         display::node_status_label(node.status).to_owned(),
@@ -486,6 +494,7 @@ mod tests {
                 vec![("data".into(), data), (output.key, output.value)];
             side
         };
+
         assert!(differences(&side(1, 7), &side(2, 7)).is_empty());
         assert_eq!(
             differences(&side(1, 7), &side(2, 8)),

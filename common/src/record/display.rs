@@ -115,6 +115,7 @@ pub fn format_cpus(millis: u64) -> String {
             .trim_end_matches('0')
             .to_owned(),
     };
+
     if millis == 1_000 {
         "1 CPU".to_owned()
     } else {
@@ -273,6 +274,7 @@ pub fn format_span(span: Span) -> String {
         1 => "1 day, ".to_owned(),
         _ => format!("{days} days, "),
     };
+
     text += &format!("{}:{:02}:{:02}", rest / 3_600, rest / 60 % 60, rest % 60);
     if micros > 0 {
         text += &format!(".{micros:06}");
@@ -434,6 +436,7 @@ mod tests {
             )
             .unquoted()
         };
+
         assert_eq!(dir(1), "raw/ (1 file, 2.0 kB, abababab)");
         assert_eq!(dir(999), "raw/ (999 files, 2.0 kB, abababab)");
         assert_eq!(dir(1_000), "raw/ (1,000 files, 2.0 kB, abababab)");

@@ -37,6 +37,7 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
             .lines()
             .filter(|it| !it.trim().is_empty() && !it.starts_with(WARNING))
     };
+
     // The rest of a long message, hints and buffered standard output can follow an exception.
     let mut exception = None;
     let mut is_in_traceback = false;
@@ -49,6 +50,7 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
             is_in_traceback = false;
         }
     }
+
     let last = lines().next_back();
     let reported = || {
         lines()
@@ -56,6 +58,7 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
             .or(last)
             .filter(|_| !was_killed)
     };
+
     let own_message = last.filter(|line| line.starts_with(OWN_MESSAGE));
     exception
         .or(own_message)
@@ -154,6 +157,7 @@ mod tests {
             let text = format!("{frame}ValueError: X contains NaN.{rest}");
             assert_eq!(error_line(&text), "ValueError: X contains NaN.");
         }
+
         let chained = format!("{frame}KeyError: 'a'\n\nDuring handling:\n\n{frame}app.Stop\nbye");
         assert_eq!(error_line(&chained), "app.Stop");
         assert_eq!(

@@ -39,6 +39,7 @@ pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Et
     if run.status != RunStatus::Running || run.generation > 0 || runs < RUNS_MIN {
         return None;
     }
+
     durations.sort_unstable();
     let longest = *durations.last()?;
     let elapsed = now.since(run.submitted_at);
@@ -79,6 +80,7 @@ mod tests {
             run(number as i64, RunStatus::Succeeded, Some(*seconds))
         };
         let mut earlier: Vec<RunSummary> = durations.iter().enumerate().map(done).collect();
+
         // Failed runs end early and are ignored.
         earlier.push(run(98, RunStatus::Failed, Some(1)));
         let running = run(99, RunStatus::Running, None);

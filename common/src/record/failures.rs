@@ -86,6 +86,7 @@ impl FailureFinder {
                 {
                     return;
                 }
+
                 let rest = u64::from(repeated.count).saturating_sub(UNFOLDED_FAILURES_MAX as u64);
                 for (number, (frame, nodes)) in (1..=UNFOLDED_FAILURES_MAX).zip(repeated.unfold()) {
                     self.enter(frame);
@@ -126,6 +127,7 @@ impl FailureFinder {
                 .retain(|(outer, _)| is_inside(&node.path, outer));
             self.composites.push((node.path.clone(), node.status));
         }
+
         if node.status != NodeStatus::Failed {
             return;
         }
@@ -134,6 +136,7 @@ impl FailureFinder {
         {
             found(composite);
         }
+
         self.frames
             .retain(|(outer, _)| is_inside(&node.path, &outer.path));
         let failure = FailedStep {

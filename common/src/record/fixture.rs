@@ -149,6 +149,7 @@ pub fn run_log() -> Vec<RunLogEntry> {
             status,
         })
     };
+
     let failed = NodeStatus::Failed;
     vec![
         RunLogEntry::Node(NodeRecord {

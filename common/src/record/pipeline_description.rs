@@ -45,6 +45,7 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
                     .push(describe_edge(kind, section.name(node)));
             }
         }
+
         for node in &nodes {
             let path = format!("{prefix}{}", section.name(*node));
             let mut attributes = StepAttributes::new();
@@ -53,6 +54,7 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
                     attributes.insert(key.to_owned(), text);
                 }
             };
+
             let mut predecessors = needs.remove(node).unwrap_or_default();
             predecessors.sort_unstable();
             add("needs", predecessors.join(", "));
@@ -89,6 +91,7 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
             }
             steps.insert(path, attributes);
         }
+
         nodes.sort_by_key(|node| section.rank(*node));
         let names: Vec<&str> = nodes.into_iter().map(|node| section.name(node)).collect();
         let parent = steps
@@ -111,12 +114,14 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
             settings.push((key.to_owned(), text));
         }
     };
+
     let is_needed = |other: &NodeNo| {
         section
             .edges(*other)
             .iter()
             .any(|it| it == (EdgeKind::Needs, node))
     };
+
     let needs = section
         .nodes()
         .filter(is_needed)
@@ -187,6 +192,7 @@ fn task_settings(task: &Task, add: &mut impl FnMut(&str, String)) {
     if task.placement.priority != 0 {
         add("priority", task.placement.priority.to_string());
     }
+
     let is_exclusive = task.guarantees.exclusive && task.mutex.is_none();
     let flags = [
         ("exclusive", is_exclusive),
@@ -208,6 +214,7 @@ fn composite_settings(composite: &Composite, add: &mut impl FnMut(&str, String))
     {
         add("index_as", index_as.clone().unwrap_or_default());
     }
+
     add(
         "max_parallel",
         composite
@@ -254,6 +261,7 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     if let Some(arguments) = &task.arguments {
         add("with", format!("{{{}}}", describe_arguments(arguments)));
     }
+
     let environment = &task.environment;
     add("image", environment.container.clone().unwrap_or_default());
     add(
@@ -271,6 +279,7 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     for (name, value) in &environment.env {
         add(&format!("variable {name}"), format!("{value:?}"));
     }
+
     if let Some(python) = &environment.python {
         let files = [&python.version, &python.requirements, &python.lockfile].map(String::as_str);
         let all = files.into_iter().filter(|text| !text.is_empty());
@@ -279,12 +288,14 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
             .collect();
         add("python", all.join(", "));
     }
+
     let codes: Vec<String> = task.retry_on.iter().map(u8::to_string).collect();
     let codes = if codes.is_empty() {
         codes
     } else {
         vec![format!("on {}", codes.join(", "))]
     };
+
     let delay = task
         .backoff
         .map(|backoff| format!("after {}", Span::to_exact_text(backoff.initial)));
@@ -317,6 +328,7 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     if task.secrets.exposed().next().is_some() && task.secrets.source != SecretSource::default() {
         add("source of secrets", format!("{:?}", task.secrets.source));
     }
+
     add(
         "cache",
         task.cache
@@ -401,6 +413,7 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
                     add("matrix", keys.collect::<Vec<_>>().join(", "));
                 }
             }
+
             let options = [
                 ("iterate_as", items.iterate_as.clone()),
                 ("glob", items.glob.clone()),

@@ -293,6 +293,7 @@ impl FrameFolder {
             repeated.count += 1;
             return repeated.labels.push(frame.label);
         }
+
         match fold(&frame, &nodes) {
             Some(repeated) => self.append(repeated, out),
             None => {
@@ -344,6 +345,7 @@ fn continues_fold(
         node.path = path;
         is_same && node.exported.is_empty()
     };
+
     number.is_some_and(|number| repeated.first_index.checked_add(repeated.count) == Some(number))
         && (1..FOLDED_FRAMES_MAX as usize).contains(&repeated.labels.len())
         && (repeated.status, repeated.nodes.len()) == (frame.status, nodes.len())
@@ -377,6 +379,7 @@ fn fold(frame: &FrameRecord, nodes: &[NodeRecord]) -> Option<RepeatedFrames> {
         return None;
     }
     let (composite, key) = frame.path.rsplit_once('.')?;
+
     // A branch can be named like a number, and its name must survive.
     let first: u32 = key
         .parse()

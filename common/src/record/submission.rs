@@ -41,6 +41,7 @@ impl Submission {
         context.reproduction = None;
         context.other_initiators.clear();
         context.clear_snapshot_overrides();
+
         // They concern the attempts of the recorded run.
         context
             .code_identities
@@ -48,6 +49,7 @@ impl Submission {
         if record.generation == 0 {
             context.first_submit_time = Some(record.submitted_at);
         }
+
         Submission {
             request,
             run: record.run_id,

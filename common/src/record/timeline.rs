@@ -90,6 +90,7 @@ pub fn timeline<E>(
             Ok(())
         })?;
     }
+
     builder.compute_ready_times();
     builder.mark_critical_path();
     let rows = builder.rows.into_iter().zip(builder.is_candidate);
@@ -104,6 +105,7 @@ pub fn timeline<E>(
             .take(query.limit)
             .collect();
     }
+
     Ok(Timeline {
         rows,
         total: builder.total as u64,
@@ -183,10 +185,12 @@ impl<'a> TimelineBuilder<'a> {
             let NodeKind::Composite(number) = level.section.kind(node) else {
                 break;
             };
+
             level.composite_node = Some(node);
             composite = Some(number);
             let key = rest.split('.').next().filter(|key| !key.is_empty());
             let Some(key) = key else { break };
+
             // The newest section counts, if steps generate them.
             let Some((_, body)) = graph.composite(number).frames_with_key(key).pop() else {
                 break;
@@ -197,6 +201,7 @@ impl<'a> TimelineBuilder<'a> {
             offset = offset + 1;
             composite = None;
         }
+
         let is_loop = composite.is_some_and(|number| graph.composite(number).is_loop());
         TimelineBuilder {
             query,
@@ -224,6 +229,7 @@ impl<'a> TimelineBuilder<'a> {
             RunLogEntry::Frame(frame) => (frame.path.clone(), None, None),
             RunLogEntry::Repeated(_) => return,
         };
+
         let started_at = started_at.filter(|started_at| *started_at >= self.generation_start);
         for level in &mut self.levels {
             level.record_end(&path, end);
@@ -231,6 +237,7 @@ impl<'a> TimelineBuilder<'a> {
                 level.record_lateness(node);
             }
         }
+
         if self.is_row(&path) {
             self.add_row(entry);
         } else if self.is_inside
@@ -254,6 +261,7 @@ impl<'a> TimelineBuilder<'a> {
             RunLogEntry::Frame(frame) => (&*frame.path, frame.status),
             RunLogEntry::Repeated(_) => return,
         };
+
         let is_selected = (self.query.statuses.is_empty() || self.query.statuses.contains(&status))
             && (!self.query.only_self || path == self.query.path);
         let index = self.total.checked_sub(self.query.offset);
@@ -264,6 +272,7 @@ impl<'a> TimelineBuilder<'a> {
         if !self.is_inside {
             return;
         }
+
         self.is_candidate.push(is_candidate);
         let place = self
             .levels
@@ -349,6 +358,7 @@ impl<'a> TimelineBuilder<'a> {
                 }
             }
         }
+
         if self.composite.is_some() {
             // The iterations of a loop follow each other; all other frames could start at once.
             for row in &mut self.rows {
@@ -356,6 +366,7 @@ impl<'a> TimelineBuilder<'a> {
                 start = row.ended_at.filter(|_| self.is_loop).unwrap_or(start);
             }
         }
+
         for row in &mut self.rows {
             // Until a worker reports when an attempt started, assume that it started when it was
             // ready.
@@ -370,11 +381,13 @@ impl<'a> TimelineBuilder<'a> {
             {
                 *started_at = assumed_start;
             }
+
             // A part with only waits has no attempt that gives its start.
             if row.counts.total() > 0 && row.ended_at.is_some() {
                 row.started_at = row.started_at.or(row.ready_at);
             }
             let never_ran = row.status.has_ended() && row.started_at.is_none();
+
             // A step that waits for an event has a reason; others wait for their predecessors.
             let is_blocked = row.status == NodeStatus::Waiting && row.reason.is_empty();
             if is_blocked || never_ran {
@@ -438,6 +451,7 @@ impl<'a> Level<'a> {
         if !relative_path.contains('.') {
             self.current = self.node(relative_path);
         }
+
         if let Some(last) = self.current {
             let recorded = &mut self.ends[last.0 as usize];
             *recorded = (*recorded).max(end);
@@ -503,11 +517,13 @@ impl<'a> Level<'a> {
                 .condition(self.number, *node)
                 .is_some_and(|condition| condition.ends_section)
         };
+
         let all = self.section.nodes().filter(|node| !ends_section(node));
         let last = all.filter_map(|node| self.ends[node.0 as usize]).max();
         for node in self.section.nodes().filter(ends_section) {
             ready[node.0 as usize] = last.unwrap_or(start);
         }
+
         while let Some(node) = next.pop() {
             let end = self.ends[node.0 as usize].unwrap_or(ready[node.0 as usize]);
             for (_, target) in self.section.edges(node).iter() {

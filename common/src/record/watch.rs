@@ -288,6 +288,7 @@ mod tests {
             let names: String = chosen.iter().map(|step| &*step.name).collect();
             assert_eq!((names.as_str(), omitted), (expected, expected_omitted));
         };
+
         check(6, "abcdef", 0);
         check(5, "abcde", 1);
         check(3, "bcd", 3);

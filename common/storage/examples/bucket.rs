@@ -137,6 +137,7 @@ where
         }
         tasks.spawn(perform(transfer));
     }
+
     while let Some(joined) = tasks.join_next().await {
         joined??;
     }

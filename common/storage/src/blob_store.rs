@@ -131,6 +131,7 @@ impl BlobStore {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
+
         let (verified, pinned) = Default::default();
         Ok(BlobStore {
             root: root.to_owned(),
@@ -244,6 +245,7 @@ impl BlobStore {
             }
             file.rewind().map_err(to_error)?;
         }
+
         self.mark_verified(blob, &metadata);
         let age = metadata
             .modified()
@@ -360,6 +362,7 @@ impl BlobStore {
         else {
             return;
         };
+
         let bytes_max = bytes_max.load(Ordering::Relaxed);
         if added_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
             added_bytes.store(0, Ordering::Relaxed);
@@ -433,6 +436,7 @@ impl BlobStore {
                 blobs.push((used, metadata.len(), blob));
             }
         }
+
         blobs.sort();
         let mut excess = excess(total);
         for (used, size, blob) in blobs {
@@ -514,6 +518,7 @@ impl BlobWriter<'_> {
             Some(partial) => return Err(truncated(partial.blob)),
             None => self.start_blob(blob)?,
         };
+
         let written = partial.file.write_all(bytes);
         written.map_err(|error| Error::storage("write", &partial.path, &error))?;
         partial.hash.update(bytes);
@@ -521,6 +526,7 @@ impl BlobWriter<'_> {
             self.open = Some(partial);
             return Ok(());
         }
+
         let actual = Digest(partial.hash.finalize().into());
         if actual != blob {
             let message = format!("blob {blob} does not match its hash");
@@ -598,6 +604,7 @@ impl BlobWriter<'_> {
         let path = self.directory.path().join("adopted");
         let to_error = |error| Error::storage("move into the catalog", from, &error);
         let metadata = source.metadata().map_err(to_error)?;
+
         // Another name of the file may belong to a user, or to a shared input.
         let by_descriptor = format!("/proc/self/fd/{}", source.as_raw_fd());
         if metadata.nlink() != 1
@@ -605,6 +612,7 @@ impl BlobWriter<'_> {
         {
             return self.add_open_file(source, from);
         }
+
         // The step may have run as another user, with any permissions.
         let owner = rustix::process::geteuid().as_raw();
         let mode = fs::Permissions::from_mode(metadata.mode() & 0o111 | 0o644);
@@ -612,6 +620,7 @@ impl BlobWriter<'_> {
         if metadata.uid() != owner {
             fchown(&source, Some(owner), None).map_err(to_error)?;
         }
+
         source.set_permissions(mode).map_err(to_error)?;
         let blob = std::thread::scope(|scope| {
             if !self.store.is_cache() {
@@ -648,6 +657,7 @@ impl BlobWriter<'_> {
             let staged = self.staged_path(*blob);
             let path = self.store.path(*blob);
             let is_reused = self.reused.contains(blob);
+
             // Others can write to a reused file.
             let is_verified = !is_reused
                 || fs::metadata(&staged).is_ok_and(|it| self.store.is_verified(*blob, &it));
@@ -660,6 +670,7 @@ impl BlobWriter<'_> {
                         "the file changed while it was being stored",
                     ));
                 }
+
                 file.set_modified(SystemTime::now())?;
                 fs::rename(&staged, &path)?;
                 if is_reused {
@@ -765,6 +776,7 @@ mod tests {
             (writer.staged_paths().len(), store.contains(one)),
             (2, false)
         );
+
         writer.commit().unwrap();
         assert_eq!(content(&store, one), Ok("one and two".to_owned()));
         assert_eq!(content(&store, two), Ok(String::new()));
@@ -778,15 +790,18 @@ mod tests {
         let from = dir.path().join("from");
         fs::write(&from, "text").unwrap();
         let mut writer = store.writer().unwrap();
+
         // Opening the store again must not remove the files of a live writer.
         BlobStore::open(store.root()).unwrap();
         let (blob, size) = writer.add_file(&from).unwrap();
         assert_eq!((blob, size), (Digest::of(b"text"), 4));
+
         writer.commit_durably().unwrap();
         assert_eq!(content(&store, blob), Ok("text".to_owned()));
         fs::write(store.path(blob), "texT").unwrap();
         assert_eq!(store.read(blob).unwrap_err().code, Code::Damaged);
         assert_eq!(store.read(blob).unwrap_err().code, Code::NotFound);
+
         // Left by a dead process.
         fs::create_dir(store.root().join("new-1-0")).unwrap();
         BlobStore::open(store.root()).unwrap();
@@ -806,11 +821,13 @@ mod tests {
         });
         let presence = || blobs.map(|blob| store.contains(blob));
         assert_eq!(presence(), [true; 4], "all of them are in use");
+
         for (blob, hours) in blobs.iter().zip([2, 3, 1, 0]) {
             let file = File::open(store.path(*blob)).unwrap();
             file.set_modified(SystemTime::now() - Duration::from_secs(hours * 3_600))
                 .unwrap();
         }
+
         store.touch(blobs[1]);
         store.record_growth(40);
         assert_eq!(presence(), [false, true, false, true]);
@@ -822,6 +839,7 @@ mod tests {
             [false, true, false, true],
             "evicting would not have been enough"
         );
+
         store.make_room(40, &needed).unwrap();
         assert_eq!(presence(), [false, true, false, false]);
     }
@@ -857,6 +875,7 @@ mod tests {
         writer.put_bytes(written, "one".into()).unwrap();
         assert_eq!(writer.missing(&[queried]).unwrap(), []);
         assert_eq!(writer.staged_paths().len(), 2);
+
         store.remove(&[written, queried]).unwrap();
         writer.commit_durably().unwrap();
         assert_eq!(
@@ -888,6 +907,7 @@ mod tests {
             writer.append(one, b"two", true).unwrap_err().code,
             Code::Damaged
         );
+
         writer.commit().unwrap();
         let mut writer = store.writer().unwrap();
         writer.append(one, b"o", false).unwrap();
@@ -895,6 +915,7 @@ mod tests {
             writer.append(two, b"two", true).unwrap_err().code,
             Code::Damaged
         );
+
         let mut writer = store.writer().unwrap();
         writer.append(one, b"o", false).unwrap();
         assert_eq!(writer.commit().unwrap_err().code, Code::Damaged);

@@ -110,6 +110,7 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
     if files.len() <= PROJECT_FILES_MAX && bytes <= PROJECT_BYTES_MAX {
         return Ok(());
     }
+
     let describe = |files: usize, bytes| {
         let files = display::format_count(files as u64, "file");
         format!("{files} and {}", display::format_bytes(bytes))
@@ -228,6 +229,7 @@ mod tests {
                 .add_file(name.into(), File::open(path).unwrap())
                 .unwrap();
         }
+
         let root = writer
             .finish(&mut |_| unreachable!())
             .unwrap()
@@ -245,6 +247,7 @@ mod tests {
         );
         assert!(is_unmodified_copy(&snapshot, Path::new("run.sh"), &script));
         assert!(!is_unmodified_copy(&snapshot, Path::new("a.csv"), &script));
+
         fs::write(&script, "changed").unwrap();
         assert!(!is_unmodified_input(&fs::metadata(&script).unwrap()));
 
@@ -280,6 +283,7 @@ mod tests {
                 .map(drop)
                 .map_err(|error| error.code)
         };
+
         assert_eq!(load_files(PROJECT_FILES_MAX, 1), Ok(()));
         assert_eq!(load_files(PROJECT_FILES_MAX + 1, 1), Err(Code::BadProject));
         assert_eq!(load_files(2, PROJECT_BYTES_MAX), Err(Code::BadProject));
@@ -304,6 +308,7 @@ mod tests {
                 },
             )
         };
+
         let recorded = ["a", "b"].map(|name| entry(name, FileLocation::Unstored));
         let available = with_available_files(&store, Tree::new(recorded.into()).unwrap()).unwrap();
         assert_eq!(available.entries(), [entry("a", FileLocation::Blob)]);

@@ -153,11 +153,13 @@ fn assigns_password(line: &str) -> bool {
         } else {
             return false;
         };
+
         let rest = line[at + 1..].trim_start();
         // In JSON only a string can be a password: a vocabulary maps these words to numbers.
         if line[..at].ends_with('"') && !rest.starts_with('"') {
             return false;
         }
+
         let rest = rest.trim_start_matches(['"', '\'']);
         let value = rest
             .split(['"', '\'', ',', '}', ' '])
@@ -281,6 +283,7 @@ mod tests {
         for path in private.split_whitespace() {
             assert!(is_credential(root, Path::new(path)), "{path}");
         }
+
         for path in ".env.example id_rsa.pub env.py aws/run.py config.json ca.pem".split(' ') {
             assert!(!is_credential(root, Path::new(path)), "{path}");
         }

@@ -46,6 +46,7 @@ impl Disk {
         let to_error = |error| Error::storage("measure the disk of", dir, &error);
         let device = fs::metadata(dir).map_err(to_error)?.dev();
         let stats = rustix::fs::statvfs(dir).map_err(|errno| to_error(errno.into()))?;
+
         // File systems without a fixed capacity report a total of zero.
         let free = |total: u64, free: u64| if total == 0 { u64::MAX } else { free };
         let free = Footprint {

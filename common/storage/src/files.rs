@@ -54,6 +54,7 @@ impl AtomicFile {
                 .mode(mode)
                 .open(temp)
         };
+
         let temp = tempfile::Builder::new()
             .prefix(TEMP_PREFIX)
             .suffix(TEMP_SUFFIX)
@@ -163,6 +164,7 @@ pub fn sync_all(paths: &[PathBuf]) -> Result<(), Error> {
                     Err(_) => sync(path)?,
                 }
             }
+
             threads.into_iter().try_for_each(|thread| {
                 thread
                     .join()
@@ -238,6 +240,7 @@ pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), 
                 || !entry.file_type().is_dir()
                 || enter(&components.collect::<Vec<_>>())
         });
+
     // Errors are skipped, because other processes add and remove entries during the search.
     let link = entries.flatten().find(|entry| entry.path_is_symlink());
     link.map_or(Ok(()), |link| Err(Error::symlink_in_state(link.path())))

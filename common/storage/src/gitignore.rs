@@ -44,6 +44,7 @@ mod tests {
         assert!(!is_ignored_dir(dir.path()));
         ignore_if_empty(dir.path()).unwrap();
         assert!(is_ignored_dir(dir.path()));
+
         for (text, expected) in [
             ("# by a tool\n*\n", true),
             ("*\n!*.py\n", false),

@@ -74,6 +74,7 @@ fn inputs() -> Vec<Input> {
             may_be_absent: true,
         })
     };
+
     let others = [
         Observation::AbsentOrEmpty,
         listing(ListingFilter::All),

@@ -248,6 +248,7 @@ impl Block {
                 )),
                 _ => None,
             };
+
             let slot = place.map(|(pack, offset)| {
                 let index = indices.entry(pack).or_insert_with(|| {
                     block.packs.push(pack);

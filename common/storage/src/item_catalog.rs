@@ -84,6 +84,7 @@ mod tests {
                 },
             )
         };
+
         let entries = vec![
             file("z.txt", 1),
             file("b/c.jpg", 2),
@@ -112,6 +113,7 @@ mod tests {
                 });
             listed.map(|()| files.join(" ")).unwrap()
         };
+
         assert_eq!(list("**"), "a.jpg:1 b/c.jpg:2 z.txt:1");
         assert_eq!(list("**/*.jpg"), "a.jpg:1 b/c.jpg:2");
         assert_eq!(list("b"), "b/c.jpg:2");

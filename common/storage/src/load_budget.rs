@@ -123,6 +123,7 @@ impl Load {
         else {
             return Ok(());
         };
+
         let total = reserved.saturating_add(bytes);
         if total > budget.bytes_max {
             return Err(budget.limit_error(Code::BadProject));
@@ -136,6 +137,7 @@ impl Load {
                 .is_some_and(|loader| loader != this_thread);
             (needs_turn && is_turn_taken) || usage.bytes + bytes > budget.bytes_max
         };
+
         let (mut usage, wait) = budget
             .released
             .wait_timeout_while(budget.usage(), budget.timeout, must_wait)
@@ -214,6 +216,7 @@ mod tests {
             }
             load.finish()
         };
+
         thread::scope(|scope| {
             for _ in 0..8 {
                 scope.spawn(|| drop(load_tree()));

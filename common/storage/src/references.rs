@@ -136,6 +136,7 @@ impl<'a> References<'a> {
         if !hash_only.followed_snapshots.insert(root) {
             return Ok(());
         }
+
         ignore_unreachable(tree::for_each_entry(
             self.source,
             root,
@@ -168,6 +169,7 @@ impl<'a> References<'a> {
             (self.visit)(BlobUse::Whole(blob));
             return Ok(());
         }
+
         match Artifact::from_output(key, value) {
             Some(Artifact::File(file)) => self.file(&file.content()),
             Some(Artifact::Tree(artifact)) => self.tree(artifact.tree.root)?,
@@ -209,6 +211,7 @@ impl<'a> References<'a> {
                     ignore_unreachable(shared.map(|shared| hash_only.add_inputs(&shared.0)))?;
                 }
             }
+
             let log = trace.result.and_then(|result| result.log);
             for it in trace.shared_inputs.into_iter().chain(log) {
                 (self.visit)(BlobUse::Whole(it));
@@ -402,6 +405,7 @@ impl BlobUses {
         if probes.is_empty() {
             return Ok(Vec::new());
         }
+
         let missing = find_missing(&probes)?;
         let unpacked = selected()
             .filter(|(_, members)| {

@@ -109,6 +109,7 @@ impl ReplayStatus {
                 .filter_map(|item| item.as_str().map(str::to_owned))
                 .collect()
         };
+
         Some(ReplayStatus {
             is_recorded: status["recorded"] == true,
             changes: texts("changes"),

@@ -180,6 +180,7 @@ impl ResultCache {
         if let Some(salt) = self.existing_salt()? {
             return Ok(salt);
         }
+
         let mut salt = [0; 32];
         let path = self.directory.join(SALT_FILE);
         getrandom::fill(&mut salt)

@@ -119,6 +119,7 @@ impl SharedStore {
                 )
             }
         };
+
         let url = url.to_owned();
         let prefix = Key::from(prefix);
         let is_named = mounted
@@ -227,6 +228,7 @@ impl SharedStore {
             attempt += 1;
             tokio::time::sleep(RETRY_DELAY).await;
         }
+
         let key = self.root.clone().join(NAME_KEY);
         match (read(&key).await, new_name) {
             (Ok(name), _) => Ok(String::from_utf8_lossy(&name).into_owned()),
@@ -285,6 +287,7 @@ impl SharedStore {
             let path = large[&blob].clone();
             async move { shared.fetch_large(blob, path).await.map(|()| blob) }
         };
+
         let blobs: Vec<Digest> = large.keys().copied().collect();
         for_each_concurrent(CONCURRENT_LARGE_BLOBS, &blobs, fetch, |blob| {
             writer.add_staged(blob);
@@ -367,6 +370,7 @@ impl SharedStore {
                 Err(StoreError::NotFound { .. }) => return Ok(None),
                 Err(error) => self.error("reading", &error),
             };
+
             if error.code == Code::Forbidden {
                 // A HEAD response has no body, so another request has to find the reason.
                 let explained = self
@@ -376,6 +380,7 @@ impl SharedStore {
                     .filter(|cause| cause.code == error.code);
                 return Err(explained.unwrap_or(error));
             }
+
             if error.code != Code::Unreachable || attempt == ATTEMPTS_MAX {
                 return Err(error);
             }
@@ -424,6 +429,7 @@ impl SharedStore {
                 Ok(is_confirmed || shared.upload_and_verify(blob, &path).await?)
             }
         };
+
         let count = |was_new| {
             let before = consecutive_new.load(Ordering::Relaxed);
             consecutive_new.store(if was_new { before + 1 } else { 0 }, Ordering::Relaxed);
@@ -441,6 +447,7 @@ impl SharedStore {
         let Ok(bytes) = fs::read(path) else {
             return false;
         };
+
         let checksum = u128::from_be_bytes(Md5::digest(&bytes).into());
         let stored = self.store.put(&self.key(blob), bytes.into()).await;
         let tag = stored
@@ -476,6 +483,7 @@ impl SharedStore {
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+
         Err(last.unwrap_or_else(|| {
             let message = format!("cannot read back an uploaded blob from {}", self.url);
             Error::new(Code::Unreachable, message).with_detail(format!("blob {blob} is missing"))
@@ -494,6 +502,7 @@ impl SharedStore {
                 Ok(object) => object.bytes().await,
                 Err(error) => Err(error),
             };
+
             failures.push(match object.map(|bytes| (Digest::of(&bytes), bytes)) {
                 Ok((hash, bytes)) if hash == blob => return Ok(Some(bytes.into())),
                 Ok((hash, _)) => self.wrong_hash(blob, hash),
@@ -514,6 +523,7 @@ impl SharedStore {
         if last.code != Code::Damaged || identical < ATTEMPTS_MAX as usize {
             return last.clone();
         }
+
         let key = self.key(blob);
         let outcome = match self.delete(&key).await {
             Ok(()) => "the corrupt object was deleted".to_owned(),
@@ -521,6 +531,7 @@ impl SharedStore {
                 "this host cannot delete the corrupt object {key}; delete it manually first"
             ),
         };
+
         self.damaged(blob)
             .with_detail(outcome)
             .with_help(HELP_RESUBMIT)
@@ -689,6 +700,7 @@ impl SharedStore {
             let name = format!("{directory}/{key}");
             async move { Ok((key, shared.get_bytes_if_exists(&name).await?)) }
         };
+
         for_each_concurrent(MAX_CONCURRENCY, &keys, read, |(key, bytes)| {
             for bytes in bytes {
                 visit(key, bytes);
@@ -783,6 +795,7 @@ where
         }
         tasks.spawn(work(*blob));
     }
+
     while let Some(result) = tasks.join_next().await {
         on_result(joined(result)??)?;
     }
@@ -813,6 +826,7 @@ mod tests {
             fs::create_dir_all(&path).unwrap();
             path
         };
+
         let shared =
             SharedStore::open(&format!("file://{}", directory("shared").display())).unwrap();
         let source = BlobStore::open(&directory("one")).unwrap();
@@ -835,6 +849,7 @@ mod tests {
             assert_eq!(shared.probe(Some("one")).await, Ok("one".to_owned()));
             assert_eq!(shared.probe(Some("two")).await, Ok("one".to_owned()));
             assert_eq!(shared.missing(&blobs).await.unwrap().len(), 3);
+
             shared.upload(&source, &blobs).await.unwrap();
             assert_eq!(shared.missing(&blobs).await.unwrap(), []);
             // A blob that looks expired, perhaps because of a wrong clock, can still be fetched.

@@ -60,6 +60,7 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
         )
         .with_help("timedatectl set-ntp true    then run the command again");
     }
+
     if let Some(provider) = provider.filter(|_| mentions(error, &EXPIRED)) {
         return error_with(
             Code::Forbidden,
@@ -70,6 +71,7 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
             provider.expiring_variables()
         ));
     }
+
     let credentials_help = provider.map_or(HELP_DIRECTORY, Provider::credentials_help);
     let denied_message = || format!("access denied while {operation} objects in {url}");
     match error {

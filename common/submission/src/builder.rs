@@ -123,6 +123,7 @@ impl<'a> SubmissionBuilder<'a> {
         let graph = graph::decode(&pipeline.graph)
             .map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
         let has_cache = graph.tasks.iter().any(|task| task.cache.is_some());
+
         // On a cluster, only workers look up the cache.
         let predicts_hits = has_cache && self.service.shares_working_tree();
         let mode = if predicts_hits {
@@ -130,6 +131,7 @@ impl<'a> SubmissionBuilder<'a> {
         } else {
             DataMode::DryRun
         };
+
         self.resolve_data(&mut pipeline, mode)?;
         let mut submission = self.without_code(pipeline)?;
         if !self.runs_in_place() && (reuses_run || predicts_hits) {
@@ -154,6 +156,7 @@ impl<'a> SubmissionBuilder<'a> {
         for notice in pipeline.partition_notice.iter() {
             self.notices.info(notice);
         }
+
         Ok(Submission {
             request: new_request_id()?,
             is_id_generated: run.is_none(),
@@ -176,6 +179,7 @@ impl<'a> SubmissionBuilder<'a> {
         if !self.runs_in_place() {
             return self.add_snapshot(&mut submission).map(|()| submission);
         }
+
         self.add_in_place_snapshot(&mut submission)?;
         if may_share_files {
             edit_graph(&mut submission, |graph| {
@@ -215,6 +219,7 @@ impl<'a> SubmissionBuilder<'a> {
             &submission.tag,
             submission.run.as_str(),
         );
+
         // The metrics are still reported when the run has ended.
         let variables = variables
             .inspect_err(|error| self.notices.warn(error))
@@ -222,6 +227,7 @@ impl<'a> SubmissionBuilder<'a> {
         if variables.is_empty() {
             return Ok(());
         }
+
         edit_graph(submission, |graph| {
             for env in graph.tasks.iter_mut().map(|task| &mut task.environment.env) {
                 for (name, value) in &variables {

@@ -28,6 +28,7 @@ impl DeclaredOutputs {
             .collect();
         texts.sort_unstable();
         texts.dedup();
+
         // A pattern such as `*` stores the code, too.
         texts.retain(|text| !text.trim_matches(['*', '.', '/']).is_empty());
         let patterns = texts
@@ -70,6 +71,7 @@ impl Baseline {
         } else {
             Head::open(root)
         };
+
         let head = head.map(|head| (head, commit.to_owned()));
         Baseline {
             root: root.to_owned(),
@@ -107,11 +109,13 @@ impl Baseline {
         let Some(content) = entry.content() else {
             return changed_at > self.taken_at.0;
         };
+
         let is_same = || {
             regular_file::open(&path)
                 .and_then(hash)
                 .is_ok_and(|it| it == content.hash)
         };
+
         changed_at > self.taken_at.0
             || metadata.len() != content.size
             || changed_at > self.taken_at.0 - CLOCK_TICK && content.is_available() && !is_same()
@@ -149,6 +153,7 @@ mod tests {
         let baseline = Baseline::new(dir.path(), tree, clock::wall(), "", &outputs);
         fs::write(dir.path().join("out"), "2").unwrap();
         assert_eq!(baseline.changes(), None);
+
         fs::write(dir.path().join("a"), "2").unwrap();
         fs::remove_file(dir.path().join("c")).unwrap();
         assert_eq!(baseline.changes().as_deref(), Some("a, c"));

@@ -124,6 +124,7 @@ impl CodeSnapshot {
             Some(repository) => listing.add_tracked(&repository, root)?,
             None => listing.add_visible(root)?,
         }
+
         let Listing {
             files,
             mut excluded,
@@ -148,6 +149,7 @@ impl CodeSnapshot {
                 .then(|| fs::read_link(root.join(&path)))
                 .transpose();
             let target = target.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
+
             // Sockets, pipes and links that leave the project cannot be uploaded.
             if target
                 .as_ref()
@@ -158,6 +160,7 @@ impl CodeSnapshot {
                 excluded.insert(path);
             }
         }
+
         Ok(CodeSnapshot {
             root: root.to_owned(),
             paths,
@@ -246,6 +249,7 @@ pub fn set_code(
             identity.add_doubt(&format!("{changes} changed during the upload"));
         }
     }
+
     context.clear_code();
     context.code_snapshot = Some(root);
     context.code_identities = vec![CodeIdentity {
@@ -280,6 +284,7 @@ pub fn upload(
         })?;
         Ok::<_, Error>(stored)
     };
+
     for _ in 1..UPLOAD_ATTEMPTS {
         match upload(&snapshot) {
             // A file changed during the upload.
@@ -322,6 +327,7 @@ fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
         _ => None,
     });
     let paths: BTreeSet<PathBuf> = paths.collect();
+
     // A symlink may point to another file of the project.
     let real = paths.iter().filter_map(|path| path.canonicalize().ok());
     real.chain(paths.clone()).collect()
@@ -394,6 +400,7 @@ impl Listing<'_> {
         let Some(top) = repository.workdir() else {
             return self.add_visible(directory);
         };
+
         // Git need not list a million files. These rules exist only in memory.
         for path in self
             .exclusions
@@ -405,6 +412,7 @@ impl Listing<'_> {
                 .add_ignore_rule(&ignore_rule(path))
                 .map_err(|error| listing_error(&error))?;
         }
+
         let mut options = StatusOptions::new();
         options.include_unmodified(true).include_ignored(true);
         options.include_untracked(true).recurse_untracked_dirs(true);
@@ -413,6 +421,7 @@ impl Listing<'_> {
         {
             options.pathspec(inside).disable_pathspec_match(true);
         }
+
         let statuses = repository.statuses(Some(&mut options));
         for entry in statuses.map_err(|error| listing_error(&error))?.iter() {
             let path = top.join(OsStr::from_bytes(entry.path_bytes()));
@@ -458,6 +467,7 @@ impl Listing<'_> {
             } else {
                 self.add(path);
             }
+
             if is_dir {
                 entries.skip_current_dir();
             }
@@ -517,6 +527,7 @@ mod tests {
         let code = CodeSnapshot::list_without(&exclusions).unwrap();
         let paths: Vec<&str> = code.paths().map(|path| path.to_str().unwrap()).collect();
         assert_eq!(paths, files);
+
         let notice = code.exclusion_notice().unwrap_or_default();
         assert_eq!(
             notice.strip_prefix("excluded from the code snapshot: "),
@@ -580,6 +591,7 @@ mod tests {
         for tracked in ["deep/a", "gone", "old.log", "raw [1]/tracked"] {
             index.add_path(Path::new(tracked)).unwrap();
         }
+
         index.write().unwrap();
         fs::remove_file(root.join("gone")).unwrap();
         // The inner repository ignores nothing, and a tracked file is included regardless of its
@@ -595,6 +607,7 @@ mod tests {
         ];
         check(root, &files, "deep/x.log, target, venv");
         check(&root.join("deep"), &["a", "new"], "x.log");
+
         // Git's rules do not apply inside a directory that it ignores.
         write(root, &["target/.y"]);
         check(&root.join("target"), &["x"], ".y");

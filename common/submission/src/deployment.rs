@@ -28,6 +28,7 @@ pub fn default_name(source: &PipelineSource, pipeline: &CompiledPipeline) -> Str
             .to_string_lossy()
             .into_owned()
     };
+
     names
         .find(|name| !name.is_empty())
         .cloned()

@@ -64,6 +64,7 @@ impl Checkout {
         let repository = repository_of(dir).ok()??;
         let top = repository.workdir()?;
         let inside = dir.strip_prefix(top).ok()?;
+
         // libgit2 reads neither split nor sparse indexes.
         let index = repository.index().or_else(|_| {
             let mut index = Index::new()?;
@@ -92,6 +93,7 @@ impl Checkout {
             outer_ignore_files.push((above.clone(), above.join(".gitignore")));
             above.push(name);
         }
+
         Some(Checkout {
             tracked: tracked.collect(),
             outer_ignore_files,
@@ -126,6 +128,7 @@ pub(crate) fn check_tracked(
     if identity.identifier.is_empty() {
         return;
     }
+
     // An ancestor is tracked if it is a submodule.
     let is_tracked = |path: &Path| {
         checkout.is_some_and(|it| path.ancestors().any(|above| it.tracked.contains(above)))
@@ -169,6 +172,7 @@ pub fn tracks(dir: &Path, path: &Path) -> bool {
                     .is_ok(),
             );
         };
+
         // Joining "" appends the slash that keeps `.dagmar` from matching `.dagmar.yaml`.
         Some(index.get_path(inside, 0).is_some() || index.find_prefix(inside.join("")).is_ok())
     };
@@ -212,6 +216,7 @@ fn read_identity(dir: &Path, with_changes: bool) -> CodeIdentity {
         }
         Err(error) => return unknown(error.message()),
     };
+
     let (identifier, error) = match repository.head().and_then(|head| head.peel_to_commit()) {
         Ok(commit) => (commit.id().to_string(), None),
         Err(error) if error.code() == ErrorCode::UnbornBranch => {
@@ -219,11 +224,13 @@ fn read_identity(dir: &Path, with_changes: bool) -> CodeIdentity {
         }
         Err(error) => (String::new(), Some(error.message().to_owned())),
     };
+
     let changes = if with_changes {
         changes(&repository)
     } else {
         Ok(Vec::new())
     };
+
     let (is_clean, message) = match (error, changes) {
         (Some(error), _) | (None, Err(error)) => (false, error),
         (None, Ok(changes)) => (changes.is_empty(), describe_changes(&changes)),

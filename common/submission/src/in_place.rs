@@ -22,6 +22,7 @@ pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
             }
         }
     }
+
     let mut lines = Vec::new();
     for ((composite, name), step) in graph.composites.iter_mut().zip(shared).zip(steps) {
         let (unit, limit) = match &mut composite.mode {
@@ -29,6 +30,7 @@ pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
             CompositeMode::Parallel { max_parallel, .. } => ("branches", max_parallel),
             _ => continue,
         };
+
         let Some(name) = name.filter(|_| *limit != Some(1)) else {
             continue;
         };
@@ -57,6 +59,7 @@ fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
             constants.remove(name);
         }
     }
+
     match &composite.mode {
         CompositeMode::Map { body, .. } => {
             written_files(graph, *body, &constants).into_iter().next()
@@ -117,6 +120,7 @@ fn written_files(
                     constants.remove(name);
                 }
             }
+
             let sections = composite.sections().into_iter();
             sections
                 .flat_map(|section| written_files(graph, section, &constants))

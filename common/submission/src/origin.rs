@@ -171,6 +171,7 @@ mod tests {
             judge("bob", own.clone()),
             Err(Foreign::OtherUser("anna".to_owned()))
         );
+
         for file in [
             "../a.py",
             "/tmp/a.py",

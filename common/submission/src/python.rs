@@ -69,6 +69,7 @@ impl PythonLoader {
         if let Some(error) = reply.get("error") {
             return Err(program_error(error));
         }
+
         source.text = Some(text(&reply["document"]).unwrap_or_default());
         // A plain function is a single step, which a retry does not define again.
         source.python = text(&reply["name"]).map(|name| PythonPipeline {
@@ -79,6 +80,7 @@ impl PythonLoader {
             source.converted = converted;
             source.rejects_undeclared = true;
         }
+
         let signature = reply["signature"]
             .as_object()
             .into_iter()
@@ -111,6 +113,7 @@ impl PythonLoader {
         let program = program.display();
         let python = interpreter.display();
         let mut command = Command::new(&interpreter);
+
         // Our stdout is for the result of the command.
         command
             .arg(library.join(SCRIPT))

@@ -73,6 +73,7 @@ impl SubmissionBuilder<'_> {
                     runs.push(summary.run_id);
                 }
             }
+
             if page.next_page_token.is_empty() {
                 return Ok(runs);
             }

@@ -79,6 +79,7 @@ impl SubmissionBuilder<'_> {
             .with_help("dagmar deploy FILE -p NAME=VALUE    changes them")
             .into());
         }
+
         if options.use_latest {
             return Ok(RetrySource::Latest(None));
         }
@@ -89,6 +90,7 @@ impl SubmissionBuilder<'_> {
         if options.use_original {
             return Ok(RetrySource::Original);
         }
+
         let use_recorded = |reason: String, help: String| {
             let message = format!("{reason}, so it is retried with its recorded pipeline and code");
             if has_overrides {
@@ -97,6 +99,7 @@ impl SubmissionBuilder<'_> {
             self.notices.info(message);
             Ok(RetrySource::Original)
         };
+
         if let Some(RunDeployment {
             pipeline, version, ..
         }) = &context.deployment
@@ -113,6 +116,7 @@ impl SubmissionBuilder<'_> {
                     ))
                     .into());
             }
+
             self.notices.info(format!(
                 "{run} keeps version {version} of {pipeline}; --latest takes the current one"
             ));
@@ -122,6 +126,7 @@ impl SubmissionBuilder<'_> {
         let root = self.project.root();
         let help = format!("dagmar retry {run} FILE    retries with that pipeline");
         let origin = self.origin(record)?;
+
         // Another user's retry must not take a run away from its owner's project.
         let default_file = match origin {
             Origin::Foreign(Foreign::Shared) if context.project == git::project_name(root) => {
@@ -129,6 +134,7 @@ impl SubmissionBuilder<'_> {
             }
             _ => None,
         };
+
         let own = match (&origin, options.file.clone().or(default_file)) {
             (Origin::Own(own), _) => *own,
             (Origin::Foreign(reason @ Foreign::OtherUser(_)), _) => {
@@ -169,6 +175,7 @@ impl SubmissionBuilder<'_> {
                          `dg.runs(PIPELINE)` in Python"
                     ));
                 }
+
                 if context.code_snapshot.is_some() {
                     self.add_snapshot(&mut recorded)?;
                 } else {
@@ -177,6 +184,7 @@ impl SubmissionBuilder<'_> {
                 return Ok(RetrySource::Current(Box::new(recorded)));
             }
         };
+
         if let Some(changed) = pipeline_files::changed_file(root, own) {
             self.notices.info(changed);
         }
@@ -202,6 +210,7 @@ impl SubmissionBuilder<'_> {
         })?;
         let mut source = self.pipeline_like(record, origin, file, options.overrides.clone())?;
         source.is_traced = context.is_traced;
+
         // A value that came from a default follows the pipeline's current default.
         let declared = recorded.decode_graph()?.parameters;
         let default = |name: &str| declared.iter().find(|it| it.name == name)?.default.as_ref();
@@ -218,6 +227,7 @@ impl SubmissionBuilder<'_> {
             ));
         })?;
         let mut current = builder.with_code(pipeline)?;
+
         // All generations log to one MLflow run.
         if let (Some(tracker), Some(earlier)) = (&mut current.context.tracker, &context.tracker)
             && tracker.target == earlier.target

@@ -168,6 +168,7 @@ impl SubmissionBuilder<'_> {
             )
             .with_detail(format!("its record names {}", record.context.pipeline_file)),
         };
+
         Err(error
             .with_help(format!("dagmar run FILE --from {run}"))
             .with_help(format!("dagmar reproduce {run} --with-changes --file FILE"))
@@ -240,6 +241,7 @@ pub fn inherit_parameters(
             .iter()
             .any(|it| it == name)
     };
+
     let has_file = source.parameters_file.is_some();
     let inherited = record.initial_parameters.iter().filter(|(name, value)| {
         !OutputKind::File.matches(name)

@@ -120,6 +120,7 @@ impl Alerts {
         {
             self.remove(oldest);
         }
+
         self.last_number += 1;
         let rows = self
             .outbox

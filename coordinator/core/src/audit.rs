@@ -168,6 +168,7 @@ mod tests {
                 Reply::Dropped
             );
         }
+
         let submitted = Reply::Submitted {
             run: RunId::new("etl-2"),
             number: RunNo(1),

@@ -311,6 +311,7 @@ impl Command {
         if is_bookkeeping {
             return self;
         }
+
         Command::Authorized {
             by: Box::new(caller.clone()),
             command: Box::new(self),

@@ -112,6 +112,7 @@ impl Job for CompilePipeline {
             };
             arguments.push(format!("{name}={}", unquoted.as_ref().unwrap_or(json)));
         }
+
         let sources = ParameterSources {
             arguments: &arguments,
             allows_missing: self.allows_missing_parameters,
@@ -271,6 +272,7 @@ impl Condition {
                 .overlay
                 .with(name, 0, budget.resolve(value, read)?);
         }
+
         let bindings = ConditionBindings {
             parameters: &parameters,
             states: &self.states,

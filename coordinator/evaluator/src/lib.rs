@@ -107,12 +107,14 @@ impl Evaluator {
                 Err(Failure::Error(error)) => return Err(error),
                 Err(Failure::Exceeded(_)) => {}
             }
+
             if self.mode == Mode::QuickLaneOnly {
                 return Err(Error::new(
                     Code::Busy,
                     format!("{} needs more room", J::SUBJECT),
                 ));
             }
+
             self.run_in_large_lane(job, blobs)
                 .map_err(|failure| match failure {
                     Failure::Error(error) => error,
@@ -154,6 +156,7 @@ impl Evaluator {
             result_bytes: J::RESULT_BYTES_MAX,
             is_last_job: true,
         };
+
         // A variable, so that the process ends before the turn does.
         let mut process = Process::start()?;
         process.run(job, limits, blobs)

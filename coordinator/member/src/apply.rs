@@ -50,6 +50,7 @@ impl<T, L> Member<T, L> {
                         return true;
                     }
                 };
+
                 if let Some(command) = batch
                     .commands
                     .iter()
@@ -64,6 +65,7 @@ impl<T, L> Member<T, L> {
                     self.halt(HaltReason::UnreadableEntry { index, reason });
                     return true;
                 }
+
                 if let Some(leadership) = &mut self.leadership {
                     leadership.on_committed(position, &batch);
                     undispatched.is_own = batch.term == leadership.term();
@@ -79,11 +81,13 @@ impl<T, L> Member<T, L> {
                 self.snapshots.on_membership_changed();
             }
         }
+
         self.state_hashes
             .on_applied(index, &self.state, &self.applied);
         self.last_applied = position;
         self.is_full = false;
         self.replica.on_applied(index);
+
         // Retry reads now, so that one requested before the first entry of a term does not have to
         // wait for a tick.
         self.pending_reads.retry_dropped(&mut self.replica);
@@ -102,6 +106,7 @@ impl<T, L> Member<T, L> {
         else {
             return false;
         };
+
         let LogPosition { index, term } = self.last_applied;
         if is_batch {
             self.latency.on_applied(started_at, self.now.boot);
@@ -120,6 +125,7 @@ impl<T, L> Member<T, L> {
                 ProposalOutcome::Dropped | ProposalOutcome::Unknown => self.reply_dropped(tickets),
             }
         }
+
         if let Some(leadership) = &mut self.leadership {
             leadership.on_applied(index, &self.applied.effects, &self.state);
         }

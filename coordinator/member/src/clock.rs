@@ -58,6 +58,7 @@ mod tests {
             "it does not go back"
         );
         assert_eq!(clock.now(at(900)), LogTime(2_000_500));
+
         let deadline = LogTime(3_000_500);
         assert_eq!(clock.until(deadline, at(1_002)), Span::from_secs(1));
         assert_eq!(clock.until(deadline, at(1_009)), Span(0));

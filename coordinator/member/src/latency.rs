@@ -53,11 +53,13 @@ mod tests {
             latency.on_write_finished(BootTime(8_000));
             latency.on_applied(BootTime(0), BootTime(1_000));
         }
+
         assert!(
             (6..=8).contains(&latency.turns_per_write()),
             "{}",
             latency.turns_per_write()
         );
+
         for _ in 0..20 {
             latency.on_applied(BootTime(0), BootTime(10));
         }

@@ -189,6 +189,7 @@ impl Leadership {
             commands.push(Command::Continue);
             tickets.push(None);
         }
+
         self.proposed_at = now.boot;
         let batch = CommandBatch {
             term: self.term,

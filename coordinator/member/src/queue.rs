@@ -91,6 +91,7 @@ impl<T> ProposalQueue<T> {
             }
             batch.push(self.waiting.pop_front());
         }
+
         if let Some(proposal) = self.chunks.front()
             && (batch.commands.is_empty()
                 || bytes + proposal.command.estimated_size() <= ENTRY_BYTES_MAX)
@@ -109,6 +110,7 @@ impl<T> ProposalQueue<T> {
             }
             keeps_last
         };
+
         let (supported, unsupported): (_, VecDeque<_>) =
             self.waiting.drain(..).partition(is_supported);
         self.waiting = supported;
@@ -207,6 +209,7 @@ mod tests {
         });
         queue.requeue(refused);
         assert_eq!(take_batch(&mut queue), [0, 1, 2]);
+
         queue.push_front_all(vec![Command::leader_up()]);
         assert!(!queue.is_empty());
         assert_eq!(

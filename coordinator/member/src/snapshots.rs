@@ -120,6 +120,7 @@ mod tests {
             entries_retained: 10,
         });
         assert!(!snapshots.start_if_due());
+
         snapshots.on_applied(100);
         assert!(snapshots.start_if_due());
         snapshots.on_applied(500);
@@ -129,12 +130,14 @@ mod tests {
             !snapshots.start_if_due(),
             "the last one is larger than the log since"
         );
+
         snapshots.on_applied(1);
         assert!(snapshots.start_if_due());
         snapshots.on_membership_changed();
         assert!(!snapshots.start_if_due());
         assert_eq!(snapshots.on_saved(LogIndex(7), 0), LogIndex(0));
         assert!(snapshots.start_if_due(), "a new member needs it");
+
         snapshots.request_purge();
         assert_eq!(
             snapshots.on_saved(LogIndex(50), 0),

@@ -108,6 +108,7 @@ fn a_quorum_round_is_dropped_when_the_role_changes() {
         [true, false],
         "without a leader, reads are kept for a retry"
     );
+
     member.campaign();
     member.next_output(at(2));
     assert!(!member.pending_reads.rounds().contains(&true));
@@ -124,6 +125,7 @@ fn a_single_replica_persists_its_vote_and_first_entries_in_one_write() {
             persists.push(persist);
         }
     }
+
     let [persist] = &persists[..] else {
         panic!("{persists:?}")
     };
@@ -131,6 +133,7 @@ fn a_single_replica_persists_its_vote_and_first_entries_in_one_write() {
         (persist.entries.len(), persist.hard_state.vote),
         (2, Some(A))
     );
+
     member.on_persisted(at(2), persist.token);
     let outputs = output_names(&mut member, at(3));
     assert_eq!(
@@ -147,6 +150,7 @@ fn commands_that_arrive_during_a_write_form_the_next_entry() {
     for ticket in 0..3 {
         member.propose(cancel(u128::from(ticket)), Some(ticket));
     }
+
     assert_eq!(output_names(&mut member, at(2)), ["PollWorkers"]);
     member.on_persisted(at(3), first);
     let outputs = output_names(&mut member, at(3));
@@ -169,6 +173,7 @@ fn a_hung_disk_halts_the_member_but_a_suspended_machine_does_not() {
     last_write_token(&mut member, at(1));
     let mut now = 3_600_000;
     assert!(!output_names(&mut member, at(now)).contains(&"Halt".to_owned()));
+
     let halted = loop {
         now += TICK.0 / 1_000;
         let outputs = std::iter::from_fn(|| member.next_output(at(now)));
@@ -337,6 +342,7 @@ impl Cluster {
         } else if is_delivered {
             self.member(to).on_peer_message(from, &bytes);
         }
+
         if snapshot.is_some() {
             self.member(from).report_snapshot(to, is_delivered);
         }
@@ -414,10 +420,12 @@ fn clients_are_notified_of_a_lost_leadership_and_the_next_leader_continues() {
         Reply::Dropped,
         "the outcome is unknown"
     );
+
     let next = if cluster.member(B).is_leader() { B } else { C };
     cluster.member(next).propose(cancel(1), Some(2));
     cluster.run_until_idle();
     assert!(matches!(cluster.replies[&2], Reply::Refused(_)));
+
     cluster.partitioned.clear();
     cluster.tick(10);
     cluster.assert_converged();
@@ -444,6 +452,7 @@ fn commands_survive_a_failed_leadership_transfer() {
         cluster.member(A).is_leader() && cluster.replies.is_empty(),
         "nobody else leads yet"
     );
+
     cluster.tick(30);
     assert!(cluster.member(A).is_leader(), "B never answered");
     assert!(
@@ -461,11 +470,13 @@ fn commands_wait_while_the_log_is_full() {
         cluster.member(A).propose(chunk(ticket), Some(ticket));
         cluster.run_until_idle();
     }
+
     assert!(
         cluster.member(A).has_proposals(),
         "the log accepts 4 MiB of uncommitted data"
     );
     assert!(cluster.replies.is_empty());
+
     cluster.partitioned.clear();
     cluster.tick(5);
     assert!((0..100).all(|ticket| cluster.replies.get(&ticket) == Some(&Reply::Done)));
@@ -493,6 +504,7 @@ fn a_new_member_starts_from_a_snapshot_that_contains_it() {
         ),
         (1, vec![B])
     );
+
     cluster
         .member(A)
         .change_membership(MembershipChange::Promote(B))
@@ -501,6 +513,7 @@ fn a_new_member_starts_from_a_snapshot_that_contains_it() {
     cluster.member(A).transfer_leadership(B);
     cluster.tick(3);
     assert!(cluster.member(B).is_leader());
+
     cluster.member(B).propose(cancel(2), Some(2));
     cluster.tick(3);
     assert!(matches!(cluster.replies[&2], Reply::Refused(_)));
@@ -513,6 +526,7 @@ fn state_hashes_detect_divergence() {
     cluster.apply_many_entries(0);
     let first = cluster.last_hash(A);
     assert!(first.is_some() && first == cluster.last_hash(B) && first == cluster.last_hash(C));
+
     // The state of B has diverged: its time is an hour ahead.
     let index = LogIndex(2);
     let term = Term(1);
@@ -551,6 +565,7 @@ fn a_leader_uses_the_level_of_the_oldest_member() {
             common: LEVEL,
         });
     }
+
     cluster.member(A).campaign();
     cluster.run_until_idle();
     cluster.member(A).propose(Command::TestOnly, Some(1));
@@ -565,12 +580,14 @@ fn a_leader_uses_the_level_of_the_oldest_member() {
         Reply::Refused(Refusal::NoSuchRun { .. })
     ));
     assert_eq!(cluster.member(B).state().level(), LEVEL);
+
     for id in ids {
         cluster.member(id).set_levels(RuleLevels {
             own: TEST_LEVEL,
             common: TEST_LEVEL,
         });
     }
+
     cluster.member(A).transfer_leadership(C);
     cluster.tick(3);
     cluster.member(C).propose(Command::TestOnly, Some(3));

@@ -118,6 +118,7 @@ impl<T, L> Member<T, L> {
         if !leadership.can_start(self.last_applied.index) {
             return false;
         }
+
         let local_worker = self.local_worker.as_mut().map(|worker| {
             self.local_stream_count += 1;
             // The attempts left by an earlier process are reported once.
@@ -130,6 +131,7 @@ impl<T, L> Member<T, L> {
                 },
             )
         });
+
         // The level never decreases: all members support the level of the log.
         let ruleset = Ruleset::at_level(self.levels.common.max(self.state.level()));
         let ruleset = Ruleset {
@@ -157,6 +159,7 @@ impl<T, L> Member<T, L> {
         else {
             return false;
         };
+
         let timers_due = !self.turn.timers_checked && leadership.is_due(self.now.boot);
         if !timers_due && !leadership.has_inputs() {
             return false;
@@ -223,6 +226,7 @@ impl<T, L> Member<T, L> {
             }
             return false;
         };
+
         self.turn = Turn::default();
         if let Some(role_state) = work.role_state {
             self.change_role(role_state);
@@ -232,6 +236,7 @@ impl<T, L> Member<T, L> {
         if let Some(persist) = work.persist {
             self.start_write(persist);
         }
+
         self.committed.extend(work.committed);
         self.reads.extend(work.reads);
         true
@@ -287,6 +292,7 @@ impl<T, L> Member<T, L> {
         else {
             return false;
         };
+
         let mut bytes = Vec::new();
         stored::encode_batch_at(leadership.level(), &batch, &mut bytes);
         match self.replica.propose(bytes) {
@@ -345,6 +351,7 @@ impl<T, L> Member<T, L> {
                 leadership.track_proposal(command);
             }
         }
+
         self.is_full = false;
         self.pending_reads.drop_quorum_rounds();
         self.outputs
@@ -352,6 +359,7 @@ impl<T, L> Member<T, L> {
         for (_, tickets) in self.waiters.abandon() {
             self.reply_dropped(tickets);
         }
+
         if is_leader {
             self.pending_reads.retry_dropped(&mut self.replica);
         } else {

@@ -141,6 +141,7 @@ impl RecoveredLog {
                 return refuse(format!("entry {index} follows entry {previous}"));
             }
         }
+
         let base = &self.base;
         if self
             .entries
@@ -153,6 +154,7 @@ impl RecoveredLog {
                 base.index
             ));
         }
+
         let at_base = self.entries.iter().find(|entry| entry.index == base.index);
         if let Some(entry) = at_base.filter(|entry| entry.term > base.term) {
             let term = entry.term;
@@ -162,6 +164,7 @@ impl RecoveredLog {
                 base.term
             ));
         }
+
         // The process crashed after a leader's snapshot became durable but before it replaced the
         // log. The log ends before the snapshot, or continues with uncommitted entries.
         let ends_before = self
@@ -171,6 +174,7 @@ impl RecoveredLog {
         if ends_before || at_base.is_some_and(|entry| entry.term < base.term) {
             self.entries.clear();
         }
+
         let last = self.last_index();
         let last_term = self.entries.last().map_or(base.term, |entry| entry.term);
         let hard_state = &mut self.hard_state;
@@ -182,6 +186,7 @@ impl RecoveredLog {
                 commit: base.index,
             };
         }
+
         hard_state.commit = hard_state.commit.max(base.index);
         if hard_state.commit > last || hard_state.term < last_term {
             let HardState { term, commit, .. } = hard_state;

@@ -87,6 +87,7 @@ fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'stati
     if is_local_msg(kind) {
         return Some("local-only message type");
     }
+
     // Followers never forward proposals: the answer would be lost on the way back.
     if matches!(
         kind,
@@ -94,6 +95,7 @@ fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'stati
     ) {
         return Some("forwarded proposal");
     }
+
     let is_read_index = kind == MessageType::MsgReadIndex;
     if message.term > TERM_MAX || (message.term == 0) != is_read_index {
         return Some("invalid term");
@@ -102,6 +104,7 @@ fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'stati
     if numbers.into_iter().any(|number| number > INDEX_MAX) {
         return Some("invalid index");
     }
+
     match kind {
         MessageType::MsgAppend => validate_entries(message),
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => validate_read(message),
@@ -237,6 +240,7 @@ mod tests {
             message.set_msg_type(kind);
             check(&message, Some(reason));
         }
+
         let mut message = append(&[(11, 2)]);
         message.set_msg_type(MessageType::MsgHeartbeat);
         check(&message, Some("unexpected entries"));

@@ -114,6 +114,7 @@ impl ReadTracker {
         else {
             return;
         };
+
         *waiting = ReadState::Confirmed {
             index: LogIndex(index),
         };
@@ -202,6 +203,7 @@ mod tests {
             result: ReadResult::Dropped,
         };
         assert_eq!(reads.take_completed(LogIndex(0)), [dropped(unconfirmed)]);
+
         let (old, _) = register(&mut reads);
         for _ in 0..=ELECTION_TICKS {
             reads.tick();

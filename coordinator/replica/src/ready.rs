@@ -163,10 +163,12 @@ impl Replica {
                 entry.index
             );
         };
+
         if self.node.apply_conf_change(&change).is_err() {
             return EntryBody::Empty;
         }
         let membership = self.membership();
+
         // raft-rs 0.7.0 lets a removed leader keep leading. Another replica proposed the removal
         // before this one led, so it could not be refused then.
         if self.node.raft.state == StateRole::Leader && !membership.voters.contains(&self.id) {

@@ -157,6 +157,7 @@ impl Replica {
             let reason = "the announced snapshot differs from the one received";
             return Err(ReceiveError::Refused { from, reason });
         }
+
         self.detect_data_loss(&message)?;
         if self.should_drop_message(&message) {
             return Ok(());
@@ -212,6 +213,7 @@ impl Replica {
             self.reads.drop_read(id);
             return id;
         }
+
         let read_counters = |node: &RawNode<LogTail>| {
             (
                 node.raft.pending_read_count(),
@@ -219,6 +221,7 @@ impl Replica {
                 node.raft.msgs.len(),
             )
         };
+
         let before = read_counters(&self.node);
         self.node.read_index(context);
         // Without a leader, or before the leader has committed in its term, raft drops reads
@@ -343,6 +346,7 @@ impl Replica {
         if raft.has_pending_conf() {
             return Err(MembershipChangeError::Pending);
         }
+
         match change {
             MembershipChange::AddLearner(id) if members.contains(id) => {
                 Err(MembershipChangeError::AlreadyMember(id))

@@ -41,6 +41,7 @@ impl LogTail {
             snapshot: base,
             initial: hard_state,
         };
+
         // An entry at or before the snapshot only provides the term preceding the next one.
         if tail
             .entries
@@ -96,6 +97,7 @@ impl LogTail {
         } else {
             (TAIL_ENTRIES_MAX as usize, TAIL_BYTES_MAX)
         };
+
         let mut bytes = 0;
         let retained = self
             .entries
@@ -146,6 +148,7 @@ impl Storage for LogTail {
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
+
         let offset = |index: u64| (index - self.base.0 - 1) as usize;
         let mut budget = max_size.into().unwrap_or(u64::MAX) as usize;
         let mut entries = Vec::new();
@@ -263,6 +266,7 @@ mod tests {
             "the term before the first is known"
         );
         assert!(tail.term(base.wrapping_sub(1)).is_err() && tail.term(last + 1).is_err());
+
         let all = GetEntriesContext::empty(false);
         let entries = tail.entries(base + 1, last + 1, None, all).unwrap();
         let expected = (base + 1..=last).collect::<Vec<_>>();
@@ -291,6 +295,7 @@ mod tests {
         for entry in &mut many.entries {
             entry.data = Bytes::from_static(&[0; 100_000]);
         }
+
         many.on_snapshot_saved(meta(39_000, 3));
         let retained = 39_001 - many.first_index().unwrap();
         assert!(
@@ -339,6 +344,7 @@ mod tests {
             }
             .reconciled()
         };
+
         assert!(reconciled(20, entries(21, 30), 3, 25).is_ok());
         assert!(
             reconciled(20, entries(22, 30), 3, 25).is_err(),
@@ -352,9 +358,11 @@ mod tests {
             reconciled(20, entries(21, 30), 2, 25).is_err(),
             "an entry of a later term"
         );
+
         let mut hole = entries(21, 30);
         hole.remove(4);
         assert!(reconciled(20, hole, 3, 25).is_err(), "a hole");
+
         let mut later = entries(15, 30);
         for entry in later.iter_mut().skip(5) {
             entry.term = Term(3);
@@ -363,6 +371,7 @@ mod tests {
             reconciled(20, later, 3, 25).is_err(),
             "a later entry where the snapshot ends"
         );
+
         let behind = reconciled(40, entries(21, 30), 3, 25).unwrap();
         assert_eq!(
             (behind.entries.len(), behind.hard_state.commit),
@@ -372,6 +381,7 @@ mod tests {
             (behind.hard_state.term, behind.hard_state.vote),
             (Term(4), None)
         );
+
         let mut superseded = entries(15, 30);
         for entry in superseded.iter_mut() {
             entry.term = Term(1);

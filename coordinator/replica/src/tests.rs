@@ -105,6 +105,7 @@ fn a_single_replica_leads_after_one_turn_and_one_write() {
             index: LogIndex(3)
         }
     );
+
     let mut work = next_work(&mut replica);
     assert_eq!(
         work.role_state,
@@ -113,9 +114,11 @@ fn a_single_replica_leads_after_one_turn_and_one_write() {
             role: RaftRole::Leader
         })
     );
+
     let persist = take_write(&mut work);
     assert_eq!(persist.hard_state.vote, Some(ReplicaId(1)));
     assert_eq!(persist.hard_state.term, Term(2));
+
     let written: Vec<_> = persist.entries.iter().map(|entry| entry.index.0).collect();
     assert_eq!(written, [2, 3]);
     assert_eq!(
@@ -124,6 +127,7 @@ fn a_single_replica_leads_after_one_turn_and_one_write() {
         "nothing is committed before it is durable"
     );
     assert!(replica.ready().is_none());
+
     replica.on_persisted(persist.token);
     let work = next_work(&mut replica);
     assert_eq!(data(&work.committed), [b"first"]);
@@ -143,12 +147,15 @@ fn proposals_made_during_a_write_share_the_next() {
         replica.propose(text.to_vec()).unwrap();
         assert!(replica.ready().is_none_or(|work| work.persist.is_none()));
     }
+
     replica.on_persisted(first.token);
     let mut work = next_work(&mut replica);
     assert_eq!(data(&work.committed), [b"a"]);
+
     let second = take_write(&mut work);
     let written: Vec<_> = second.entries.iter().map(|entry| &entry.data[..]).collect();
     assert_eq!(written, [b"b", b"c", b"d"]);
+
     replica.on_persisted(second.token);
     assert_eq!(data(&next_work(&mut replica).committed), [b"b", b"c", b"d"]);
 }
@@ -165,6 +172,7 @@ fn a_restarted_replica_replays_its_whole_log() {
         LogIndex(1),
         "what was committed is not known yet"
     );
+
     let mut replica = Replica::new(config(), recovered).unwrap();
     assert!(replica.ready().is_none());
     replica.campaign();
@@ -175,6 +183,7 @@ fn a_restarted_replica_replays_its_whole_log() {
             role: RaftRole::Leader
         }
     );
+
     let committed = run_until_idle(&mut replica);
     assert_eq!(data(&committed), [b"first"]);
     assert_eq!(
@@ -192,6 +201,7 @@ fn a_restart_from_a_snapshot_replays_only_later_entries() {
     for text in [b"a", b"b", b"c"] {
         replica.propose(text.to_vec()).unwrap();
     }
+
     let persist = take_write(&mut next_work(&mut replica));
     let meta = SnapshotMeta {
         index: LogIndex(4),
@@ -203,6 +213,7 @@ fn a_restart_from_a_snapshot_replays_only_later_entries() {
     let mut restarted = Replica::new(config(), recovered).unwrap();
     restarted.campaign();
     assert_eq!(data(&run_until_idle(&mut restarted)), [b"c"]);
+
     replica.on_persisted(persist.token);
     run_until_idle(&mut replica);
     replica.on_snapshot_saved(meta);
@@ -218,6 +229,7 @@ fn one_of_three_cannot_lead_propose_or_read_alone() {
         replica.propose(b"x".to_vec()),
         Err(ProposeError::NotLeader { hint: None })
     );
+
     let id = replica.read();
     let mut work = next_work(&mut replica);
     assert_eq!(
@@ -239,13 +251,16 @@ fn a_vote_is_sent_only_when_it_is_durable() {
         message.index = 1;
         message.log_term = 1;
     };
+
     let bytes = peer_message(MessageType::MsgRequestVote, 2, request);
     replica.receive(ReplicaId(2), &bytes).unwrap();
     let mut work = next_work(&mut replica);
     assert_eq!(work.messages, []);
+
     let persist = take_write(&mut work);
     assert_eq!(persist.hard_state.vote, Some(ReplicaId(2)));
     assert!(replica.ready().is_none());
+
     replica.on_persisted(persist.token);
     assert_eq!(next_work(&mut replica).messages.len(), 1);
 }
@@ -260,11 +275,13 @@ fn a_follower_hints_at_the_leader_and_drops_a_lost_read() {
         replica.propose(b"x".to_vec()),
         Err(ProposeError::NotLeader { hint })
     );
+
     let id = replica.read();
     assert!(
         next_work(&mut replica).reads.is_empty(),
         "the leader may answer"
     );
+
     for _ in 0..=crate::ELECTION_TICKS {
         replica.receive(ReplicaId(3), &bytes).unwrap();
         replica.tick();
@@ -290,6 +307,7 @@ fn a_read_of_a_leader_waits_until_its_index_is_applied() {
     let committed = next_work(&mut replica).committed;
     let id = replica.read();
     assert!(replica.ready().is_none_or(|work| work.reads.is_empty()));
+
     let index = committed.last().unwrap().index;
     replica.on_applied(index);
     assert_eq!(
@@ -338,11 +356,13 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
         replica.change_membership(MembershipChange::Remove(ReplicaId(1))),
         Err(MembershipChangeError::IsLeader(ReplicaId(1)))
     );
+
     let promote = MembershipChange::Promote(ReplicaId(2));
     assert_eq!(
         replica.change_membership(promote),
         Err(MembershipChangeError::NotLearner(ReplicaId(2)))
     );
+
     replica
         .change_membership(MembershipChange::AddLearner(ReplicaId(2)))
         .unwrap();
@@ -350,12 +370,14 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
         replica.change_membership(MembershipChange::AddLearner(ReplicaId(3))),
         Err(MembershipChangeError::Pending)
     );
+
     let committed = run_until_idle(&mut replica);
     let EntryBody::Membership(members) = &committed.last().unwrap().body else {
         panic!("{committed:?}");
     };
     assert_eq!(members.learners, [ReplicaId(2)]);
     assert_eq!(*members, replica.membership());
+
     let check_behind = |replica: &mut Replica| {
         let behind = replica.change_membership(promote).unwrap_err();
         assert!(
@@ -369,6 +391,7 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
             "{behind}"
         );
     };
+
     // However short the log: this member may not even be reachable.
     check_behind(&mut replica);
     let term = replica.role_state().term;
@@ -381,6 +404,7 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
     for _ in 0..1_500 {
         replica.propose(b"x".to_vec()).unwrap();
     }
+
     check_behind(&mut replica);
     run_until_idle(&mut replica);
     replica
@@ -410,6 +434,7 @@ fn entry_kinds_survive_a_restart() {
         .unwrap();
     let persist = take_write(&mut next_work(&mut replica));
     assert_eq!(persist.entries[0].kind, EntryKind::MembershipChange);
+
     let mut durable = RecoveredLog::bootstrap(&[ReplicaId(1)]);
     durable.base.index = LogIndex(2);
     durable.base.term = Term(2);
@@ -438,6 +463,7 @@ fn an_only_voter_does_not_lead_before_all_of_its_log_is_durable() {
             message.entries = vec![entry].into();
         })
     };
+
     let removal = MembershipChange::Remove(ReplicaId(2))
         .to_raft()
         .write_to_bytes()
@@ -445,11 +471,13 @@ fn an_only_voter_does_not_lead_before_all_of_its_log_is_durable() {
     let removal = appended(2, EntryType::EntryConfChange, removal);
     replica.receive(ReplicaId(2), &removal).unwrap();
     run_until_idle(&mut replica);
+
     // The replica is now the only voter, with an entry on its way to the disk.
     let last = appended(3, EntryType::EntryNormal, b"last".to_vec());
     replica.receive(ReplicaId(2), &last).unwrap();
     let persist = take_write(&mut next_work(&mut replica));
     assert_eq!(replica.membership().voters, [ReplicaId(1)]);
+
     replica.campaign();
     assert!(!replica.is_leader());
     replica.on_persisted(persist.token);

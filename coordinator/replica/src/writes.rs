@@ -89,6 +89,7 @@ impl WriteBatcher {
             next.entries.clear();
             next.snapshot = Some(snapshot);
         }
+
         if let Some(first) = write.entries.first() {
             // New entries replace older ones from the first one's index on.
             let retained = next
@@ -97,6 +98,7 @@ impl WriteBatcher {
             next.entries.truncate(retained);
             next.entries.extend(write.entries);
         }
+
         if let Some(hard_state) = write.hard_state {
             self.hard_state = hard_state;
         }
@@ -116,6 +118,7 @@ impl WriteBatcher {
             messages,
             ..
         } = std::mem::take(&mut self.next);
+
         // The numbers increase over the lifetime of the replica.
         self.next.number = number;
         self.last_token += 1;
@@ -235,6 +238,7 @@ mod tests {
         assert!(released(&mut writes).is_empty(), "nothing is durable yet");
         assert_eq!(writes.complete(first.token).number, 1);
         assert_eq!(released(&mut writes), [1]);
+
         let second = writes.start_write().unwrap();
         assert_eq!(second.entries, [entry(3, 1), entry(4, 2), entry(5, 2)]);
         assert_eq!(writes.complete(second.token).number, 4);
@@ -273,6 +277,7 @@ mod tests {
             ..ReadyWrite::default()
         });
         assert!(writes.is_installing_snapshot());
+
         let persist = writes.start_write().unwrap();
         assert_eq!((persist.snapshot, persist.entries), (Some(meta), vec![]));
         assert!(writes.is_installing_snapshot());
@@ -295,11 +300,13 @@ mod tests {
                 ..ReadyWrite::default()
             }
         };
+
         writes.push(vote(1, 2));
         let first = writes.start_write().unwrap();
         writes.push(vote(2, 3));
         writes.complete(first.token);
         assert!(writes.is_durable_term(2) && !writes.is_durable_term(3));
+
         let second = writes.start_write().unwrap();
         writes.complete(second.token);
         assert!(writes.is_durable_term(3));

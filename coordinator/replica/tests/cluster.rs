@@ -20,6 +20,7 @@ fn nothing_acknowledged_is_lost_and_no_two_replicas_differ() {
             .unwrap_or_else(|violation| panic!("seed {seed}, healed: {violation}"));
         totals.add(&simulation.totals);
     }
+
     // The faults must really have happened, or nothing was tested.
     assert!(totals.acknowledged > 50_000, "{totals:?}");
     assert!(

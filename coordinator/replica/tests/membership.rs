@@ -57,6 +57,7 @@ impl Cluster {
             self.replicas.values_mut().for_each(Replica::tick);
             self.run_until_idle();
         }
+
         let statuses = self
             .replicas
             .iter()
@@ -86,6 +87,7 @@ impl Cluster {
             {
                 self.past_leaders.insert(id);
             }
+
             if let Some(persist) = work.persist {
                 self.replica(id).on_persisted(persist.token);
                 if let Some(meta) = persist.snapshot {
@@ -95,6 +97,7 @@ impl Cluster {
                     self.replica(id).on_applied(meta.index);
                 }
             }
+
             for committed in work.committed {
                 self.replica(id).on_applied(committed.index);
                 match committed.body {
@@ -113,6 +116,7 @@ impl Cluster {
                     }
                 }
             }
+
             for message in work.messages {
                 let is_connected =
                     !self.partitioned.contains(&id) && !self.partitioned.contains(&message.to);
@@ -126,6 +130,7 @@ impl Cluster {
                     };
                     received.unwrap();
                 }
+
                 if message.snapshot.is_some() {
                     self.replica(id).report_snapshot(message.to, is_delivered);
                 }
@@ -157,6 +162,7 @@ fn cluster_of_three() -> Cluster {
             .unwrap();
         cluster.tick_until(|cluster| cluster.members[&learner].voters.contains(&learner));
     }
+
     cluster.tick_until(|cluster| {
         cluster
             .members
@@ -201,6 +207,7 @@ fn a_leader_that_finds_itself_removed_steps_down() {
         .replica(A)
         .change_membership(MembershipChange::Remove(B))
         .unwrap();
+
     // One turn: the entry is sent, and durable at B and C; then A is cut off before it commits.
     cluster.turn();
     cluster.partitioned.insert(A);
@@ -209,11 +216,13 @@ fn a_leader_that_finds_itself_removed_steps_down() {
         cluster.replica(B).tick();
         cluster.replica(C).tick();
     }
+
     cluster.replica(B).campaign();
     cluster.run_until_idle();
     // B won, and committed its own removal.
     assert!(cluster.past_leaders.contains(&B) && !cluster.replicas[&B].is_leader());
     assert_eq!(cluster.members[&B].voters, [A, C]);
+
     cluster.partitioned.clear();
     cluster.tick_until(|cluster| cluster.members[&A].voters == [A, C]);
     cluster.tick_until(|cluster| cluster.leader().is_some_and(|leader| leader != B));

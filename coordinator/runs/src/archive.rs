@@ -109,6 +109,7 @@ fn install(
             existing => return existing,
         }
     }
+
     let staging = run_directory.join(format!(".{generation}.new"));
     if staging.exists() {
         fs::remove_dir_all(&staging).map_err(|e| Error::storage("remove", &staging, &e))?;
@@ -223,12 +224,14 @@ fn write_segments(
         }
         Ok(())
     };
+
     for entry in entries {
         folder.push(entry?, &mut folded);
         for entry in folded.drain(..) {
             write_segment(writer.push(&entry))?;
         }
     }
+
     folder.finish(&mut folded);
     for entry in folded {
         write_segment(writer.push(&entry))?;
@@ -252,6 +255,7 @@ fn link_logs(from: &Path, to: &Path) -> Result<Vec<String>, Error> {
         if !source.is_file() {
             continue;
         }
+
         let target = to.join(&name);
         // Other file systems, and some without links, need a copy.
         let linked =
@@ -261,6 +265,7 @@ fn link_logs(from: &Path, to: &Path) -> Result<Vec<String>, Error> {
             .map_err(|error| Error::storage("archive", &source, &error))?;
         names.push(name.to_string_lossy().into_owned());
     }
+
     names.sort();
     files::sync(to)?;
     Ok(names)
@@ -324,6 +329,7 @@ impl Archive {
         for entry in run_log.entries {
             folder.push(entry?, &mut entries);
         }
+
         folder.finish(&mut entries);
         let record = run_log.record;
         let (pipeline, segments, logs, binary_version) = Default::default();
@@ -429,12 +435,14 @@ impl Archive {
                 "a draft of an archive has no files",
             ));
         };
+
         let ArchiveManifest {
             segments,
             logs,
             record,
             ..
         } = &self.manifest;
+
         // The names become paths, and anybody may have written the manifest.
         if !logs.iter().all(|name| is_log_segment(name)) {
             let message = format!("the archive of {} has an invalid file name", record.run_id);
@@ -571,6 +579,7 @@ fn damaged(path: &Path, error: &ArchiveDecodeError) -> Error {
         return prerelease::error("the archived run").at(path.display().to_string());
     }
     let error = decode_error(&path.display().to_string(), error);
+
     // The run's directory is the parent of the generation's.
     let is_generation = |ancestor: &&Path| {
         ancestor
@@ -578,6 +587,7 @@ fn damaged(path: &Path, error: &ArchiveDecodeError) -> Error {
             .and_then(|name| name.to_str()?.parse::<u32>().ok())
             .is_some()
     };
+
     let run_directory = path.ancestors().find(is_generation).and_then(Path::parent);
     match run_directory.filter(|_| error.code == Code::Damaged) {
         Some(run_directory) => error

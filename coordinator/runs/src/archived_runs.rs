@@ -97,6 +97,7 @@ impl RunAccess for ArchivedRuns {
                 }
             }
         }
+
         let (mut steps, omitted_step_count) = select_steps(steps.into_iter(), max_steps);
         if steps.iter().any(|step| step.frame_count > 0) {
             let graph = self.archive.run_log()?.decode_graph()?;
@@ -104,6 +105,7 @@ impl RunAccess for ArchivedRuns {
                 step.is_map = graph.is_map(&step.name);
             }
         }
+
         let summary = self.archive.summary();
         Ok(RunProgress {
             summary,

@@ -28,6 +28,7 @@ pub(crate) fn copy_missing(
     if missing.peek().is_none() {
         return Ok(());
     }
+
     let mut writer = into.writer()?;
     for blob in missing {
         writer.add_open_file(from.open_blob(blob)?, &display_name(blob))?;
@@ -126,6 +127,7 @@ pub fn download(
     if packs.is_empty() || fetch_if_present(&packs)? {
         return Ok(());
     }
+
     // The origin may have the files of a pack as blobs of their own.
     for pack in packs {
         fetch_if_present(&[pack])?;
@@ -181,6 +183,7 @@ mod tests {
                 .add_file(name.into(), File::open(dir.path().join(name)).unwrap())
                 .unwrap();
         }
+
         let stored = writer
             .finish(&mut |name| File::open(dir.path().join(name)))
             .unwrap();
@@ -249,6 +252,7 @@ mod tests {
             .unwrap();
         let first = store_text(&store, "a");
         assert_eq!(downloaded(&store, &|it| it.tree(root)), Err(Code::NotFound));
+
         let second = store_text(&store, "b");
         assert_eq!(
             downloaded(&store, &|it| it.tree(root)),

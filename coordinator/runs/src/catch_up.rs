@@ -27,12 +27,14 @@ pub fn missed_changes(
     let mut changes = Vec::new();
     let mut enclosing_frame = None;
     let mut bytes = 0;
+
     // The first entry of a retry imports all steps that it keeps.
     let after = if run.generation > 0 {
         after.max(run.first_index)
     } else {
         after
     };
+
     for entry in entries {
         unfold::<Error>(entry?, &mut |entry| {
             match entry {
@@ -53,6 +55,7 @@ pub fn missed_changes(
             Ok(())
         })?;
     }
+
     changes.sort_by_key(|change| change.index);
     // Steps without a process have no recorded time, so they get that of the previous change.
     let mut previous = run.submitted_at;
@@ -96,6 +99,7 @@ fn latest_change(node: &NodeRecord, enclosing_frame: Option<&FrameRecord>) -> Op
             .rsplit_once('.')
             .is_some_and(|(path, _)| path == &*frame.path)
     };
+
     let item = enclosing_frame
         .filter(is_inside)
         .filter(|_| node.status == NodeStatus::Failed);
@@ -142,6 +146,7 @@ mod tests {
                 ..node(path, status)
             }))
         };
+
         let first_index = LogIndex(2);
         let run = RunRecord {
             submitted_at: WallTime(5),
@@ -162,11 +167,13 @@ mod tests {
             let changes =
                 missed_changes(entries, detail, LogIndex(after), &run, &|_| Ok(())).unwrap();
             assert!(changes.iter().all(|change| change.at == WallTime(5)));
+
             changes
                 .iter()
                 .map(|change| change.path.to_string())
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(replayed(WatchDetail::Steps, 3), ["map.1.bad", "late"]);
         assert_eq!(replayed(WatchDetail::Steps, 9), [""; 0]);
         assert_eq!(
@@ -186,6 +193,7 @@ mod tests {
             let entries = Box::new(std::iter::repeat_n(RunLogEntry::Node(step), 100).map(Ok));
             missed_changes(entries, WatchDetail::Steps, LogIndex(0), &record(), reserve)
         };
+
         assert_eq!(replay(&|_| Ok(())).unwrap_err().code, Code::Usage);
         assert_eq!(
             replay(&|_| Err(Error::new(Code::Busy, "busy")))

@@ -42,6 +42,7 @@ pub fn inherit(next: &mut RunContext, record: &RunRecord) {
         };
         next.replaced_snapshots.push(replaced);
     }
+
     let identity = next
         .identity_of(snapshot)
         .or_else(|| last.identity_of(Some(snapshot?)));
@@ -67,6 +68,7 @@ pub fn use_recorded(
         context.clear_code();
     }
     context.code_snapshot = context.snapshot();
+
     // Only a directory has imported runs, whose files may be missing.
     if backend.working_tree().is_none() {
         return Ok(());
@@ -79,6 +81,7 @@ pub fn use_recorded(
             Err(error) if error.code == Code::NotFound => return Err(missing_snapshot_error(run)),
             snapshot => snapshot?,
         };
+
         let mut uses = BlobUses::default();
         for it in snapshot.files().filter_map(|(_, file)| BlobUse::of(file)) {
             uses.insert(it);
@@ -129,6 +132,7 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
                 .map_or(last, |entry| entry.snapshot)
                 .or(last)
         };
+
         // The list is shortest if the most common snapshot is the default.
         let common = (0..paths.len())
             .max_by_key(|index| paths[*index].len())
@@ -146,6 +150,7 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
             );
         }
     }
+
     if pinned.is_empty() && default == last || pinned.len() > PINNED_STEPS_MAX {
         return Ok(false);
     }

@@ -35,6 +35,7 @@ pub fn check(
             .with_detail("a coordinator does not read paths or list buckets for a submitter")
             .with_help("submit the run with the command line or the Python API"));
     }
+
     // `apply` rejects a malformed graph with a better message.
     let declared = graph::decode_parameters(&submission.graph).unwrap_or_default();
     for Parameter { name, kind, .. } in declared.iter().filter(|it| it.kind.is_data()) {
@@ -55,6 +56,7 @@ pub fn check(
                 .with_help(upload)
                 .with_help("through the API, pass the value that an earlier run has recorded"));
         };
+
         let is_stored = match is_stored(&reference, source, find_missing) {
             Err(error) if error.code == Code::NotFound => false,
             stored => stored.map_err(|error| error.with_detail(format!("in parameter {name}")))?,

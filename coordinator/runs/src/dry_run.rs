@@ -66,6 +66,7 @@ impl StepForecast {
         } else {
             (StepAction::Reuse, 0, Vec::new())
         };
+
         v1::PlannedStep {
             action: action.into(),
             reused_count: hits,
@@ -90,6 +91,7 @@ pub(crate) fn plan(
         }
         None => plan_from_cache(backend, submission, &graph),
     };
+
     let false_conditions = false_conditions(submission, &graph, &backend.evaluator())?;
     let mut skipped = skipped_steps(&graph, &false_conditions);
     for step in plan.steps.iter_mut().filter(|step| step.reused_count == 0) {
@@ -99,6 +101,7 @@ pub(crate) fn plan(
             step.reasons = vec![reason];
         }
     }
+
     if let Some(workers) = backend.workers()? {
         add_workers(&mut plan, &graph, workers);
     }
@@ -116,6 +119,7 @@ fn plan_from_cache(
         // The variables and the files of a worker decide.
         None => (CacheForecast::new(), UNKNOWN_ON_CLUSTER),
     };
+
     let step = |(path, task): (String, &Task)| {
         let step = match task.cache {
             Some(_) => forecast
@@ -132,6 +136,7 @@ fn plan_from_cache(
             ..step
         }
     };
+
     let mut steps = graph.steps();
     let listed = steps
         .by_ref()
@@ -203,6 +208,7 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
         };
         pending.push((condition.section, condition.node, reason.to_owned()));
     }
+
     let mut skipped = BTreeMap::new();
     while let Some((number, node, reason)) = pending.pop() {
         let section = graph.section(number);
@@ -210,6 +216,7 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
         if skipped.insert(path, reason).is_some() {
             continue;
         }
+
         let name = section.name(node);
         for (kind, next) in section.edges(node).iter() {
             let is_independent = graph.condition(number, next).is_some_and(depends_on_states);
@@ -217,6 +224,7 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
                 pending.push((number, next, format!("depends on {name}")));
             }
         }
+
         let NodeKind::Composite(composite) = section.kind(node) else {
             continue;
         };

@@ -39,6 +39,7 @@ pub fn pin(blobs: &dyn BlobSource, archive: &Archive, next: &mut Submission) -> 
     {
         return Ok(());
     }
+
     let pins = recorded_pins(blobs, archive, &graph)?;
     let mut graph = graph;
     for (task, pin) in graph.tasks.iter_mut().zip(pins) {
@@ -72,6 +73,7 @@ fn recorded_pins(
         if let btree_map::Entry::Vacant(new) = by_blob.entry(blob) {
             new.insert(read_pin(blobs, blob)?);
         }
+
         // The step may have failed to build its environment.
         if by_blob[&blob].is_none() {
             return Ok(());

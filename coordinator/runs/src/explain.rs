@@ -29,6 +29,7 @@ pub fn why(
         }
         reasons.push(Explanation::new("", message));
     }
+
     let mut item = None;
     let mut omitted = 0_u64;
     for entry in entries {
@@ -41,6 +42,7 @@ pub fn why(
                 }
                 RunLogEntry::Repeated(_) => return Ok(()),
             };
+
             let has_failed = node.status == NodeStatus::Failed;
             let is_selected = match path {
                 Some(path) => *path == *node.path || has_failed && is_inside(&node.path, path),
@@ -50,6 +52,7 @@ pub fn why(
                 omitted += 1;
                 return Ok(());
             }
+
             if is_selected {
                 let item = item
                     .as_ref()
@@ -59,6 +62,7 @@ pub fn why(
             Ok::<(), Error>(())
         })?;
     }
+
     if omitted > 0 {
         reasons.push(Explanation::new("", format!("{omitted} more steps failed")));
     }
@@ -91,6 +95,7 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
             "unfinished when the run ended".to_owned()
         }
     };
+
     let details = node.attempts.iter().map(|attempt| {
         let number = attempt.number;
         let status = display::attempt_status_label(attempt.status);

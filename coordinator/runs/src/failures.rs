@@ -36,6 +36,7 @@ pub fn list(
         listed.insert(position, (is_handled, failure));
         listed.truncate(limit);
     };
+
     let mut finder = FailureFinder::default();
     for entry in run.entries {
         finder.push(&entry?, &mut add);
@@ -47,6 +48,7 @@ pub fn list(
             .locate(path)
             .is_some_and(|(section, node)| graph.step_kind(section, node) == kind)
     };
+
     let is_item = |frame: &&FrameRecord| has_kind(frame.composite(), StepKind::Map);
     let message = |(
         is_handled,
@@ -58,6 +60,7 @@ pub fn list(
         let reason = failure_reason(&node);
         let child =
             child_run::named_in(&node.reason).filter(|_| has_kind(&node.path, StepKind::Run));
+
         // Parameters can be large.
         let attempt = node.attempts.pop().map(|it| AttemptRecord {
             parameters: Vec::new(),
@@ -78,6 +81,7 @@ pub fn list(
             child_run_id: child.map(|it| it.to_string()).unwrap_or_default(),
         }
     };
+
     Ok(v1::ListFailuresResponse {
         failures: listed.into_iter().map(message).collect(),
         total_size,

@@ -31,12 +31,14 @@ pub(crate) fn collect(
     let grace = grace.ok_or_else(|| Error::new(Code::Usage, "a grace period is required"))?;
     backend.prepare_deletion()?;
     let now = clock::wall();
+
     // A submission that has used its blobs before now must be among the runs.
     backend.block_submissions(&mut |_| Ok(()))?;
     let runs = backend.live_outlines()?;
     if let Some(damage) = unreadable_runs(backend)?.into_iter().next() {
         return Err(unreadable_error(damage));
     }
+
     // A live run references a blob only after the step that stored it has ended. A step that reuses
     // a pack of another run renews it, like a blob that it stores again.
     let needed_since = minus(now, span(&grace)).min(oldest_live_submission(&runs).unwrap_or(now));
@@ -45,9 +47,11 @@ pub(crate) fn collect(
     } else {
         Span(0)
     };
+
     let cutoff = minus(needed_since, extra_grace);
     let old = backend.blobs_older_than(clock::system(cutoff))?;
     let mut garbage = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
+
     // Only another coordinator may know which checkpoint of a step is the current one.
     if !garbage.is_empty() {
         let mut mark = |used: BlobUse| used.candidates().for_each(|blob| _ = garbage.remove(&blob));
@@ -57,12 +61,14 @@ pub(crate) fn collect(
             .into_iter()
             .try_for_each(|it| references.tree(it))?;
     }
+
     let garbage = Vec::from_iter(garbage);
     let mut sizes = backend.blob_sizes(&garbage)?;
     if !request.dry_run {
         let deleted: HashSet<Digest> = sweep(backend, &garbage, cutoff)?.into_iter().collect();
         sizes.retain(|(blob, _)| deleted.contains(blob));
     }
+
     Ok(v1::CollectGarbageResponse {
         blob_count: sizes.len() as u64,
         size_bytes: sizes.iter().map(|(_, size)| size).sum(),
@@ -116,6 +122,7 @@ pub fn unreferenced(
     if candidates.is_empty() {
         return Ok(candidates);
     }
+
     // Live runs first, so that one that ends in between is found twice rather than missed.
     let live = backend.live_outlines()?;
     let history = backend.history()?;
@@ -126,11 +133,13 @@ pub fn unreferenced(
     if let Some(archive) = unreadable.into_iter().find(|it| !is_removed(it)) {
         return Err(unreadable_error(archive.message));
     }
+
     let mut mark = |used: BlobUse| {
         for blob in used.candidates() {
             candidates.borrow_mut().remove(&blob);
         }
     };
+
     // One for all runs, which share most of their listings.
     let mut references = References::new(backend, &mut mark);
     references.collect_hash_only();
@@ -139,6 +148,7 @@ pub fn unreferenced(
             candidates.borrow_mut().remove(blob);
         }
     };
+
     let live = live.into_iter().map(|run| (Ok(run.run_id), true));
     for (run, is_live) in live.chain(index.all_ids().map(|run| (run, false))) {
         let run = run?;
@@ -148,6 +158,7 @@ pub fn unreferenced(
         if removed.contains(&run) {
             continue;
         }
+
         let mut follow = || {
             if is_live {
                 let current = backend.with_run(&run, |access| access.run_log(&run))?;
@@ -158,6 +169,7 @@ pub fn unreferenced(
                 .iter()
                 .try_for_each(|it| blobs::follow_run(&mut references, it.run_log()?))
         };
+
         // A run that another process has removed in the meantime needs nothing.
         if let Err(error) = follow()
             && backend.contains(&run)?
@@ -166,6 +178,7 @@ pub fn unreferenced(
         }
         keep(references.take_hash_only());
     }
+
     backend.follow_roots(removed, &mut references)?;
     keep(references.take_hash_only());
     Ok(candidates.take())

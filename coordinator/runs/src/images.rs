@@ -45,6 +45,7 @@ pub fn pinned_graph(run_log: RunLog, only_step: Option<&str>) -> Result<Graph, E
     {
         return Ok(graph);
     }
+
     let mut last = BTreeMap::<&Task, _>::new();
     for_each_image(run_log.entries, |step, digest| {
         let is_selected = only_step.is_none_or(|path| *path == *step.path);

@@ -70,12 +70,14 @@ pub fn list(
                 else {
                     return Ok(());
                 };
+
                 item.add_step(&node, record);
                 let Some(NodeKind::Task(task)) = index.kind(&node.path) else {
                     return Ok(());
                 };
                 logs_read += usize::from(node.status == NodeStatus::Leased);
                 item.add_task(&node, Some(logs).filter(|_| logs_read <= LOGS_READ_MAX));
+
                 // The items of an inner map say nothing about this one.
                 let mut inner_keys = node.path[item.frame.path.len()..].split('.').step_by(2);
                 if !inner_keys.any(|key| key.parse::<u32>().is_ok()) {
@@ -88,6 +90,7 @@ pub fn list(
         }
         Ok::<(), Error>(())
     };
+
     let mut has_entered = false;
     for entry in entries {
         let entry = entry?;
@@ -100,6 +103,7 @@ pub fn list(
         }
         unfold(entry, &mut visit)?;
     }
+
     table.extend(item);
     let frames = frames.ok_or_else(|| no_such_step(&record.run_id, &path))?;
     if !matches!(index.kind(&path), Some(NodeKind::Composite(_))) {
@@ -109,6 +113,7 @@ pub fn list(
         );
         return Err(Error::new(Code::Usage, message).with_help("use the path of a composite step"));
     }
+
     Ok(v1::ListItemsResponse {
         counts: Some(frames.counts().into()),
         ..table.finish()
@@ -147,6 +152,7 @@ impl Item {
         self.times.include(TimeRange::of(node, run));
         let count = self.steps.as_ref().map_or(0, |(_, count)| *count);
         self.steps = Some((node.path.clone(), count + 1));
+
         // A failed step explains the failure of the composite around it.
         if node.status == NodeStatus::Failed
             && self.frame.status != NodeStatus::Succeeded
@@ -320,6 +326,7 @@ impl<'a> Table<'a> {
                 None => drop(self.arguments.insert(name.clone(), Some(json.clone()))),
             }
         }
+
         for name in item.metrics.keys() {
             if !self.metrics.contains(name) {
                 self.metrics.insert(name.clone());
@@ -328,6 +335,7 @@ impl<'a> Table<'a> {
                 self.metrics.pop_last();
             }
         }
+
         self.item_count += 1;
         let statuses = &self.request.statuses;
         if statuses.is_empty() || statuses.contains(&node_status_to_wire(item.frame.status)) {

@@ -20,6 +20,7 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
         reuse,
         mode,
     } = request;
+
     // Run ids become directory names.
     check_run_id(submission.run.as_str())?;
     let import = match reuse {
@@ -73,6 +74,7 @@ pub fn resume(
                 format!("{run} has ended; only paused and interrupted runs can be resumed");
             return Err(Error::new(Code::RunEnded, message).with_help(format!("dagmar show {run}")));
         }
+
         if summary.state() != RunState::Paused {
             let message = format!("{run} is neither paused nor interrupted");
             return Err(Error::new(Code::StillRunning, message).with_help(format!(
@@ -100,6 +102,7 @@ pub fn cancel(
     let Some(foreground) = recovered.and_then(|started| started.foreground) else {
         return backend.with_run(run, |access| access.cancel(run, request, reason));
     };
+
     let changes = foreground.changes();
     let interrupts = foreground.interrupts();
     loop {

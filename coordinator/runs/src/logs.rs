@@ -144,6 +144,7 @@ pub fn stream_stored(
         }
         first_error.map_or(Ok(()), Err)
     };
+
     spawn_thread("logs", move || {
         if let Err(error) = isolated(send_all) {
             // The reader may have gone away.

@@ -23,6 +23,7 @@ pub fn page(
     let limit = query.limit.max(1);
     // One more than fits, to know whether another page follows.
     let mut ended = index.scan(query, before.as_ref(), limit.saturating_add(1))?;
+
     // A run is in both while it is retried, and for a moment after it is archived.
     let live_ids: HashSet<RunId> = live.iter().map(|run| run.run_id.clone()).collect();
     ended.runs.retain(|run| !live_ids.contains(&run.run_id));
@@ -100,6 +101,7 @@ mod tests {
         let index = index_of(&Vec::from_iter(
             ended.map(|it| run(it, RunStatus::Succeeded)),
         ));
+
         // The last two are also in the index: one has just ended, and one is being retried.
         let live = (0..60)
             .step_by(7)

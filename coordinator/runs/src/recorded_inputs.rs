@@ -71,6 +71,7 @@ impl PathOwner {
                 _ => PathOwner::PackageIndex,
             };
         }
+
         if is_part_of_python(path) {
             PathOwner::Python
         } else if path.is_relative() {
@@ -91,6 +92,7 @@ fn is_part_of_python(path: &Path) -> bool {
             .strip_prefix("python");
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('3'))
     };
+
     let names: Vec<&str> = path.iter().filter_map(|name| name.to_str()).collect();
     let is_installed = |pair: &[&str]| match pair {
         ["bin", name] => is_python(name),
@@ -98,6 +100,7 @@ fn is_part_of_python(path: &Path) -> bool {
         ["lib" | "lib64", name] => is_python(name) && *name != "python",
         _ => false,
     };
+
     names.windows(2).any(is_installed)
         || names
             .last()
@@ -226,6 +229,7 @@ pub(crate) fn given_values(
             },
         ))
     };
+
     let parameters = initial
         .chain(recorded)
         .filter(|(key, _)| OutputKind::Parameter.matches(key));

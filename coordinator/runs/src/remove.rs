@@ -37,6 +37,7 @@ pub(crate) fn remove(
             ));
         }
     };
+
     runs.iter()
         .try_for_each(|run| backend.await_archive(run).map(drop))?;
     let run_ids = runs.iter().map(RunId::to_string).collect();
@@ -61,6 +62,7 @@ pub(crate) fn remove(
             result => result?,
         }
     }
+
     backend.begin_removal(&runs, &mut footprint)?;
     let mut deleted = Vec::new();
     match delete_blobs_of(backend, &runs, footprint.blobs.clone(), &mut deleted) {
@@ -70,6 +72,7 @@ pub(crate) fn remove(
             .warnings
             .push(format!("cannot delete the files of these runs: {error}")),
     }
+
     response.deleted_blob_count = deleted.len() as u64;
     backend.finish_removal(&runs, footprint, &deleted)?;
     tracing::info!(
@@ -109,12 +112,14 @@ fn delete_blobs_of(
             submissions = count;
             Ok(())
         })?;
+
         // Read before the scan: a run that has ended by now has recorded all of its blobs.
         let live_since = oldest_live_submission(&backend.live_outlines()?);
         // A worker that finds a blob in a shared store relies on it without telling anybody.
         if live_since.is_some() && backend.has_shared_store() {
             break;
         }
+
         candidates = unreferenced(backend, candidates, removed)?;
         let mut is_stale = false;
         for batch in Vec::from_iter(candidates.clone()).chunks(BATCH_BLOBS) {
@@ -130,6 +135,7 @@ fn delete_blobs_of(
                 break;
             }
         }
+
         if !is_stale {
             break;
         }
@@ -148,6 +154,7 @@ fn select(
             .with_help("dagmar rm --pipeline night --keep 30    keeps its newest 30 runs")
             .with_help("dagmar rm --keep-size 20GB    keeps the newest runs that fit in 20 GB"));
     }
+
     let live = backend.live_outlines()?;
     let live_ids: HashSet<RunId> = live.iter().map(|run| run.run_id.clone()).collect();
     let pipeline = policy.pipeline.clone().unwrap_or_default();
@@ -165,6 +172,7 @@ fn select(
             newest_first.push(Candidate::of(&run));
         }
     }
+
     newest_first.sort_by(|a, b| b.key.cmp(&a.key));
     let fitting = policy
         .keep_bytes
@@ -179,6 +187,7 @@ fn select(
             .with_help(format!("dagmar rm {run}    removes only that run"))
             .with_help("add --keep 1    keeps the newest run, whatever its size"));
     }
+
     let keep = policy
         .keep_count
         .map(|count| usize::try_from(count).unwrap_or(usize::MAX));
@@ -233,6 +242,7 @@ fn count_fitting(
             .map(|(_, size)| size)
             .sum::<u64>();
         bytes += history.bytes_of(run)?;
+
         // The archives of a directory contain the output; those of a cluster do not.
         if Archive::newest(&*history, run)?.is_some_and(|archive| archive.manifest.logs.is_empty())
         {

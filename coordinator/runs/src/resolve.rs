@@ -93,6 +93,7 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
                         "@latest for the newest run, or @failed for the newest failed run",
                     ));
             }
+
             let similar = runs
                 .iter()
                 .map(|run| run.run_id.as_str())
@@ -117,6 +118,7 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
             } else {
                 ""
             };
+
             let count = match candidates.len() {
                 CANDIDATES_MAX.. => format!("at least {CANDIDATES_MAX}"),
                 count => count.to_string(),
@@ -146,13 +148,16 @@ mod tests {
                 .map(|run| run.as_str().to_owned())
                 .map_err(|error| (error.code, error))
         };
+
         assert_eq!(choose("etl").unwrap(), "etl");
         assert_eq!(choose("train").unwrap(), "train-1");
         assert_eq!(choose("@latest").unwrap(), "train-1");
         assert_eq!(choose("@failed").unwrap(), "etl-2041");
+
         let (code, error) = choose("etl-").unwrap_err();
         assert_eq!(code, Code::Ambiguous);
         assert_eq!(error.message, "\"etl-\" matches 2 runs: etl-2042, etl-2041");
+
         let (code, error) = choose("trian-1").unwrap_err();
         assert_eq!(
             (code, &*error.details[0]),
@@ -166,6 +171,7 @@ mod tests {
             &*choose("failed").unwrap_err().1.details[0],
             "did you mean @failed?"
         );
+
         let empty = super::choose("@latest", &[]);
         assert_eq!(empty.map_err(|error| error.code), Err(Code::NotFound));
     }

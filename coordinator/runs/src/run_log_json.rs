@@ -78,6 +78,7 @@ fn write(
             format!("cannot write the run log of {run}: {error}"),
         )
     };
+
     let header = RunLogHeader {
         record,
         graph: &graph,

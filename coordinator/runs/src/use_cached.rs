@@ -28,6 +28,7 @@ pub(crate) fn submit(
             &plan.findings.written,
         )?;
     }
+
     let import = ImportedSteps {
         generation: 0,
         steps: plan.steps.encode_steps(),

@@ -57,12 +57,14 @@ impl AuditArchiver {
             {
                 continue;
             }
+
             let mut result = self.store_backlog(&mut open);
             if next_sweep <= Instant::now() {
                 open = None;
                 next_sweep = Instant::now() + sweep_interval;
                 result = result.and(self.expire());
             }
+
             if let (Err(error), true) = (&result, was_healthy) {
                 tracing::warn!("cannot update the audit log in the store; will retry: {error}");
             }

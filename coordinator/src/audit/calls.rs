@@ -111,6 +111,7 @@ async fn serve_audited(
             "the request is incomplete, malformed or too large",
         ),
     };
+
     let record = scope.record();
     match error_of(&response) {
         Some(error) => record_error(&outbox, record, &error).await,

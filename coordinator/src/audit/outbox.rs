@@ -54,6 +54,7 @@ impl Outbox {
         for authenticated in ["true", "false"] {
             counter!(DENIED_CALLS, "authenticated" => authenticated).increment(0);
         }
+
         let (queue, queued) = mpsc::channel(QUEUED_RECORDS_MAX);
         let outbox = Outbox {
             queue,
@@ -79,6 +80,7 @@ impl Outbox {
         let Some(refusal) = self.limiter().admit(refusal) else {
             return;
         };
+
         log_if_denied(&refusal);
         let (pending, committed) = oneshot::channel();
         slot.send((refusal, pending));

@@ -96,6 +96,7 @@ async fn auth_middleware(
                 .await
         }
     };
+
     if let Some(proof) = proof {
         response.headers_mut().insert(PROOF_HEADER, proof);
     }
@@ -107,6 +108,7 @@ async fn refuse(audit: &Outbox, request: Request, error: Error) -> Response {
     let response = error_response(&request, &error);
     let is_grpc = is_grpc(&request);
     let (head, body) = request.into_parts();
+
     // Some clients treat a response as broken if it arrives before their request ends.
     let body = timeout(DRAIN_TIMEOUT, to_bytes(body, ANONYMOUS_REQUEST_BYTES_MAX)).await;
     let path = head.uri.path();
@@ -114,6 +116,7 @@ async fn refuse(audit: &Outbox, request: Request, error: Error) -> Response {
         tracing::debug!(path, "request temporarily rejected: {error}");
         return response;
     }
+
     let mut record = calls::record_of(rules::of(path), &head.extensions);
     if let (Ok(Ok(body)), Some(audited)) = (body, AuditedRequest::of_method(path))
         && !record.caller.is_empty()
@@ -152,6 +155,7 @@ async fn serve_anonymous(request: Request, next: Next) -> Response {
             "without credentials, the limit is {ANONYMOUS_REQUEST_BYTES_MAX} bytes"
         )),
     };
+
     error_response(
         &Request::from_parts(head, axum::body::Body::empty()),
         &error,
@@ -234,6 +238,7 @@ impl Authorizer {
                     .with_detail(format!("this coordinator runs version {version}")),
             );
         };
+
         let (credential, namespace) = if web::is_signed_url(path) {
             // Its creator's quota, roles and revocation apply, as for any other download.
             let grant = self
@@ -249,11 +254,13 @@ impl Authorizer {
         } else {
             (self.credential(request), requested_namespace(request)?)
         };
+
         let credential = match credential {
             _ if rule.scope == Scope::Public => credential.unwrap_or(Credential::None),
             Ok(Credential::None) => return Err(unauthenticated_error(request)),
             _ => credential?,
         };
+
         Ok(Attempt {
             rule,
             credential,
@@ -277,12 +284,14 @@ impl Authorizer {
                 expires_at: claims.not_after,
             }));
         }
+
         let Some(header) = request.headers().get(header::AUTHORIZATION) else {
             return Ok(Credential::None);
         };
         if local_connection(request).is_some() && self.token.matches(header.as_bytes()) {
             return Ok(Credential::LocalToken);
         }
+
         let token = header
             .to_str()
             .ok()
@@ -298,12 +307,14 @@ impl Authorizer {
             // A joining member may present the certificate of an earlier membership.
             return Ok(decision.unwrap_or(Caller::Anonymous));
         }
+
         // A coordinator that has just started may have missed revocations.
         let is_view_reliable = self.members.has_caught_up() || !attempt.credential.is_revocable();
         let is_diagnostic = rules::is_diagnostic(attempt.rule);
         if decision.is_ok() && (is_view_reliable || is_diagnostic) {
             return decision;
         }
+
         // The token, the role or the namespace may be newer than what this coordinator has applied.
         match self.members.catch_up().await {
             Err(no_leader) if !is_diagnostic && attempt.credential.is_revocable() => Err(no_leader),
@@ -336,6 +347,7 @@ impl Authorizer {
         else {
             return;
         };
+
         match caller {
             Caller::Anonymous => {}
             Caller::Member(member) if !connection.is_peer() => {
@@ -412,11 +424,13 @@ fn unauthenticated_error(request: &Request) -> Error {
             "--token-file FILE    with the file `token` in the coordinator's data directory",
         );
     }
+
     let error = if request.headers().contains_key(header::AUTHORIZATION) {
         Error::new(Code::Forbidden, "the bearer token is not a valid API token")
     } else {
         Error::new(Code::Forbidden, "the request has no certificate or token")
     };
+
     error
         .with_help("dagmar token create ROLE --name NAME    as an admin, shows how to join")
         .with_help(
@@ -432,6 +446,7 @@ fn error_response(request: &Request, error: &Error) -> Response {
             .into_http::<Body>()
             .map(axum::body::Body::new);
     }
+
     if json::is_call(request) {
         return json::error_response(error).map(axum::body::Body::new);
     }

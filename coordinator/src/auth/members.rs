@@ -97,6 +97,7 @@ impl Members {
             {
                 return;
             }
+
             if done.await.is_ok() {
                 self.current_at.send_replace(Some(started_at));
                 self.catch_up_wanted.notified().await;
@@ -190,6 +191,7 @@ impl Members {
             .tokens
             .verify_join_token(token, clock::wall())?;
         let key = key_id(signing_request)?;
+
         // The caller is anonymous, so a token that no longer works must not reach the log.
         let table = self.driver.read(|state| state.members().clone())?;
         if let Some(holder) = table.holder(token) {
@@ -206,6 +208,7 @@ impl Members {
                 member.name.clone(),
             ),
         };
+
         let cluster = self.authority.cluster().to_owned();
         let holder = MemberName {
             cluster,
@@ -230,6 +233,7 @@ impl Members {
             let message = "only a certificate that this cluster has issued can be renewed";
             return Err(Error::new(Code::Usage, message));
         };
+
         let certificate = self
             .authority
             .sign(signing_request, holder, clock::wall())?;

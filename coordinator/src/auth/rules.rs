@@ -102,6 +102,7 @@ pub(super) fn check(
         return Err(Error::new(Code::Forbidden, message)
             .with_help("dagmar namespace ls    lists those that you can choose with --namespace"));
     }
+
     let member = match caller {
         Caller::Member(member) => member,
         Caller::Anonymous if rule.scope != Scope::Public => {
@@ -112,6 +113,7 @@ pub(super) fn check(
         }
         Caller::Local | Caller::Anonymous => return Ok(()),
     };
+
     if permits(rule, member, namespace) {
         return Ok(());
     }
@@ -142,6 +144,7 @@ fn missing_role_error(rule: &MethodRule, member: &Identity, namespace: &Namespac
         };
         return Error::new(Code::Forbidden, format!("{method} is only for {callers}"));
     };
+
     let (place, flag) = match rule.scope {
         Scope::Cluster | Scope::EveryNamespace => (
             " in the whole cluster".to_owned(),
@@ -153,6 +156,7 @@ fn missing_role_error(rule: &MethodRule, member: &Identity, namespace: &Namespac
         ),
         _ => Default::default(),
     };
+
     Error::new(
         Code::Forbidden,
         format!("{name} needs the role {role}{place} for {method}"),

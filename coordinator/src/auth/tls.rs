@@ -43,6 +43,7 @@ pub fn acceptor(
             format!("invalid certificate authority: {error}"),
         )
     };
+
     let mut roots = RootCertStore::empty();
     roots
         .add(authority.certificate().clone())
@@ -52,6 +53,7 @@ pub fn acceptor(
         let chain = MemberCertificate::read(path)?.chain;
         roots.add_parsable_certificates(chain.into_iter().skip(1));
     }
+
     let inner = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .allow_unauthenticated()
         .build()
@@ -64,6 +66,7 @@ pub fn acceptor(
         provider: resolver_provider,
         current,
     };
+
     // Fail at startup rather than on the first connection.
     own.get().map_err(|error| to_error(&error))?;
     let config = ServerConfig::builder_with_provider(provider)
@@ -98,6 +101,7 @@ impl OwnCertificate {
         {
             return Ok(key.clone());
         }
+
         let identity = self.authority.server_identity(now)?;
         let claims = identity
             .chain

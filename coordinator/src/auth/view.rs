@@ -103,6 +103,7 @@ impl AccessView {
                 )
             }
         };
+
         if !identity.role.is_for_machines() {
             let Identity {
                 name,

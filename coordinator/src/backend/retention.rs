@@ -63,6 +63,7 @@ impl Retention for ClusterBackend {
             if self.live.scoped().is_quarantined(run) {
                 return Ok(false);
             }
+
             if Instant::now() > deadline {
                 return Err(
                     Error::new(Code::Busy, format!("{run} is still being archived"))
@@ -72,6 +73,7 @@ impl Retention for ClusterBackend {
             self.history.backlog().flush();
             std::thread::sleep(ARCHIVE_POLL_INTERVAL);
         }
+
         if !self.history()?.generations(run)?.is_empty() {
             return Ok(true);
         }
@@ -145,6 +147,7 @@ impl Retention for ClusterBackend {
         let attempts = footprint.attempts;
         let blobs = deleted.iter().copied().collect();
         self.blobs.remove_shared_checkpoints(runs)?;
+
         // From here on, the leader and the other coordinators finish the removal if this one dies.
         self.history.remove(
             runs,
@@ -197,6 +200,7 @@ impl ClusterBackend {
                     has_purged = true;
                 }
             }
+
             // Once for all, since a new index has every past removal.
             if has_purged {
                 self.blobs.prune_cache()?;
@@ -220,6 +224,7 @@ impl ClusterBackend {
                 .index()
                 .runs()
                 .ended_before(horizon, BATCH_RUNS)?;
+
             // A run that is being retried has archives, too.
             let runs: BTreeSet<RunId> = self.live.scoped().read(move |state| {
                 expired
@@ -231,6 +236,7 @@ impl ClusterBackend {
                 self.history.forget_removals(horizon)?;
                 break;
             }
+
             self.blobs.remove_shared_checkpoints(&runs)?;
             self.history.remove(&runs, &[])?;
             count += runs.len();

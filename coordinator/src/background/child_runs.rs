@@ -65,6 +65,7 @@ impl ChildRuns {
                 empty.insert(sender)
             }
         };
+
         // The thread ends only with the driver.
         let _ = queue.send((request.run, request.node));
         Ok(())
@@ -84,6 +85,7 @@ impl ChildLauncher {
                 Err(RecvTimeoutError::Timeout) => retries.pop_front().map(|(_, step)| step),
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
+
             if let Some(step) = step
                 && !self.try_start(step)?
             {
@@ -106,6 +108,7 @@ impl ChildLauncher {
         else {
             return Ok(true);
         };
+
         let pipeline = child.pipeline.clone();
         let reason = match &self.starter {
             None => "`type: run` needs a coordinator, such as that of `dagmar dev`".to_owned(),
@@ -121,6 +124,7 @@ impl ChildLauncher {
                 Err(panicked) => panicked.to_string(),
             },
         };
+
         let reason = format!("cannot start {pipeline}: {}", truncate_reason(&reason));
         let decision = NodeDecision::Error(reason.into());
         let reply = self.driver.propose(Command::Decided {

@@ -66,6 +66,7 @@ impl Decisions {
                 self.queue.insert(queue)
             }
         };
+
         // The thread ends only with the driver.
         let _ = queue.send(request);
         Ok(())
@@ -183,12 +184,14 @@ impl DecisionThread {
         } else {
             1
         };
+
         let started_at = Instant::now();
         while started_at.elapsed() < COLLECTION_TIME
             && let Some(batch) = self.backlog.next_batch(conditions_max)
         {
             self.decide(batch)?;
         }
+
         self.sent.clear();
         if !self.commands.is_empty() {
             self.driver
@@ -236,6 +239,7 @@ impl DecisionThread {
             }
             return;
         }
+
         let namespace = self.driver.namespace();
         tracing::warn!(%namespace, "cannot decide about a step, will retry: {error}");
         for request in requests {
@@ -259,6 +263,7 @@ impl DecisionThread {
                 return Ok(());
             }
         };
+
         let payload = match stage(&self.driver, part, &bytes)? {
             Ok(payload) => payload,
             Err(Refusal::NotStaged) => {
@@ -504,6 +509,7 @@ mod tests {
             };
             assert!(reason.starts_with("internal error: a bug"), "{reason}");
         }
+
         assert!(
             decide(
                 vec![condition("1 < 2"), condition("params.large == 1")],

@@ -125,6 +125,7 @@ impl Poller {
         } else {
             Vec::new()
         };
+
         let mut polls = self.lock();
         polls.queue_due(triggers, Instant::now());
         polls
@@ -186,11 +187,13 @@ impl Poller {
         let Some(pipeline) = pipeline.filter(|it| it.paused_by.is_none()) else {
             return Ok(());
         };
+
         let Some((pattern, watch)) =
             ObjectPattern::of(&pipeline.settings)?.zip(pipeline.objects.as_ref())
         else {
             return Ok(());
         };
+
         let prefix = WatchedPrefix::parse(pattern.directory())?;
         let now = clock::wall();
         let objects = prefix.list(&self.allowed, |object| {
@@ -276,9 +279,11 @@ mod tests {
             polls.pipelines.get_mut("fast").unwrap().is_pending = false;
             ["s3:fast", "s3:slow"].map(|bucket| polls.buckets[bucket].waiting.len())
         };
+
         assert_eq!(queued_at(&mut polls, 0), [1, 1]);
         assert_eq!(queued_at(&mut polls, 59), [1, 1]);
         assert_eq!(queued_at(&mut polls, 60), [2, 1]);
+
         polls.queue_due(Vec::new(), start);
         assert!(polls.pipelines.is_empty());
     }

@@ -76,6 +76,7 @@ fn serve(
         if let Err(error) = isolated(|| registry.delete_removed()) {
             tracing::warn!("cannot delete the files of a removed namespace; will retry: {error}");
         }
+
         // A single clock that is ahead would expire everything.
         let now = roster.map_or_else(|| Some(clock::wall()), Roster::quorum_time);
         let horizon = now
@@ -92,6 +93,7 @@ fn serve(
                     "cannot delete runs that were removed elsewhere; will retry: {error}"
                 );
             }
+
             if let Some(now) = now.filter(|_| schedule.is_due() && backend.has_current_history()) {
                 if let Some(horizon) = horizon {
                     report("runs", isolated(|| backend.expire_runs(horizon)));
@@ -103,6 +105,7 @@ fn serve(
             }
             is_any_overdue |= schedule.is_due();
         }
+
         if let Some(now) = now.filter(|_| output_schedule.is_due() && !is_any_overdue) {
             let horizon = now
                 .minus(OUTPUT_GRACE_PERIOD)
@@ -113,6 +116,7 @@ fn serve(
             );
             output_schedule.advance();
         }
+
         if stopped.recv_timeout(REMOVAL_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             return;
         }

@@ -83,6 +83,7 @@ impl Tombstones {
         else {
             return Ok(None);
         };
+
         let path = self.path(next);
         let text = fs::read_to_string(&path);
         let text = text.map_err(|error| Error::storage("read", &path, &error))?;
@@ -157,6 +158,7 @@ mod tests {
             blobs: BTreeSet::from([Digest([7; 32])]),
             since: WallTime(-5),
         };
+
         let tombstones = Tombstones::open(dir.path()).unwrap();
         assert_eq!(tombstones.next_after(0), Ok(None));
         tombstones.add(&tombstone(1)).unwrap();
@@ -164,6 +166,7 @@ mod tests {
         let tombstones = Tombstones::open(dir.path()).unwrap();
         let (first, found) = tombstones.next_after(0).unwrap().unwrap();
         assert_eq!(found, tombstone(1));
+
         let (second, found) = tombstones.next_after(first).unwrap().unwrap();
         assert_eq!(found, tombstone(2));
         assert_eq!(tombstones.next_after(second), Ok(None));

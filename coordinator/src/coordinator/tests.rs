@@ -174,6 +174,7 @@ fn is_stored(data_dir: &Path, text: &str) -> bool {
     let files = walkdir::WalkDir::new(data_dir)
         .into_iter()
         .filter_entry(|it| it.file_name() != "log");
+
     // Another process reads them: closing the index here would release this process's locks on it.
     let files = files
         .flatten()
@@ -198,11 +199,13 @@ fn ended_runs_leave_the_state_and_are_served_from_their_archives() {
     let cluster = TestCoordinator::open(data_dir.path());
     let service = &cluster.service;
     assert_eq!(cluster.listed(), ["two", "one"]);
+
     let run_log = service.run_log(&first_run).unwrap();
     assert_eq!(
         (run_log.record.run_id, run_log.entries.count()),
         (first_run.clone(), 1)
     );
+
     let changes: Vec<_> = service
         .watch(&first_run, WatchDetail::Steps)
         .unwrap()
@@ -215,6 +218,7 @@ fn ended_runs_leave_the_state_and_are_served_from_their_archives() {
             ..
         }]
     ));
+
     let replayed: Vec<_> = service
         .watch_after(&first_run, WatchDetail::Steps, LogIndex(0))
         .unwrap()
@@ -254,10 +258,12 @@ fn a_run_stays_in_the_state_while_a_client_reads_it() {
     while cluster.history.generations(&run).unwrap().is_empty() {
         std::thread::sleep(POLL_INTERVAL);
     }
+
     assert_eq!(
         (cluster.live.list().unwrap().len(), cluster.listed().len()),
         (1, 1)
     );
+
     drop(hold);
     cluster.wait_until_archived();
 }
@@ -276,6 +282,7 @@ fn small_segments_are_merged_under_an_open_archive() {
     while cluster.service.summary(&large).unwrap().status == RunStatus::Running {
         std::thread::sleep(POLL_INTERVAL);
     }
+
     cluster.submit("removed").unwrap();
     cluster.wait_until_archived();
     let archive = cluster.history.open(&large, 0).unwrap();
@@ -283,10 +290,12 @@ fn small_segments_are_merged_under_an_open_archive() {
         cluster.submit(&format!("small-{number}")).unwrap();
         cluster.wait_until_archived();
     }
+
     while cluster.segment_count() > 10 {
         cluster.history.refresh().unwrap();
     }
     assert!(is_stored(data_dir.path(), "tag of removed"));
+
     let request = v1::RemoveRunsRequest {
         run_ids: vec!["removed".into()],
         ..Default::default()
@@ -314,6 +323,7 @@ fn ids_stay_unique_in_a_new_log_with_a_rebuilt_index() {
     for run in ["later", "later-2"] {
         cluster.submit(run).unwrap();
     }
+
     cluster.wait_until_archived();
     drop(cluster);
     std::fs::rename(old.path().join("history"), new.path().join("history")).unwrap();
@@ -344,6 +354,7 @@ fn a_generated_id_does_not_wait_for_a_rebuild() {
     cluster.wait_until_archived();
     let large = std::fs::File::create(data_dir.path().join("large")).unwrap();
     large.set_len(1 << 30).unwrap();
+
     // The rebuild cannot end before this transaction does.
     let during_transaction = std::iter::from_fn(|| {
         let segment = data_dir.path().join("history/00000000000000000001-ff");
@@ -358,6 +369,7 @@ fn a_generated_id_does_not_wait_for_a_rebuild() {
         assert!(suffix > 1_700_000_000_000, "{run}");
         None
     });
+
     // The next round is seconds away.
     cluster.history.refresh().unwrap();
     cluster
@@ -386,6 +398,7 @@ fn a_damaged_segment_stops_garbage_collection_and_nothing_else() {
         cluster.service.collect_garbage(request).unwrap_err().code,
         Code::Damaged
     );
+
     cluster.submit("new").unwrap();
     cluster.wait_until_archived();
     assert_eq!(cluster.listed(), ["new", "intact"]);
@@ -420,6 +433,7 @@ fn a_corrupt_run_is_reported_until_it_is_removed_and_blocks_no_other_removal() {
             .map(|()| cluster.history.health_error())
             .unwrap()
     };
+
     assert_eq!(health(), None);
     let read = cluster
         .service
@@ -427,6 +441,7 @@ fn a_corrupt_run_is_reported_until_it_is_removed_and_blocks_no_other_removal() {
         .and_then(|log| log.entries.collect());
     assert_eq!(read.map(|_: Vec<_>| ()).unwrap_err().code, Code::Damaged);
     assert!(health().unwrap().details[0].ends_with("the archive of corrupt is corrupt"));
+
     for run in ["intact", "corrupt"] {
         let request = v1::RemoveRunsRequest {
             run_ids: vec![run.into()],
@@ -453,6 +468,7 @@ fn an_empty_mount_point_is_not_taken_for_the_store() {
     std::fs::create_dir(&mounted).unwrap();
     assert!(cluster.history.refresh().is_err());
     assert_eq!(cluster.submit("before"), Err(Code::RunIdTaken));
+
     cluster.submit("during").unwrap();
     cluster.history.backlog().flush();
     let blobs = BlobStore::open(&data_dir.path().join("own")).unwrap();
@@ -509,6 +525,7 @@ fn expired_runs_are_removed_unless_they_are_retried_and_later_free_their_ids() {
     assert_eq!(cluster.listed(), ["young", "retried"]);
     assert_eq!(cluster.history.generations(&retried), Ok(vec![0]));
     assert!(!is_stored(data_dir.path(), "tag of old"));
+
     let is_taken = || {
         cluster
             .history
@@ -517,6 +534,7 @@ fn expired_runs_are_removed_unless_they_are_retried_and_later_free_their_ids() {
             .run
             .is_some()
     };
+
     assert!(is_taken());
     assert_eq!(backend.expire_runs(clock::wall()), Ok(1));
     assert!(!is_taken());
@@ -542,6 +560,7 @@ fn old_copies_of_output_are_removed_unless_a_live_run_may_need_them() {
             .set_modified(clock::system(time))
             .unwrap();
     }
+
     let until = cluster
         .service
         .0
@@ -549,6 +568,7 @@ fn old_copies_of_output_are_removed_unless_a_live_run_may_need_them() {
         .unwrap();
     cluster.logs.remove_before(until).unwrap();
     assert_eq!(log_segments::segments_in(&directory).unwrap(), [2]);
+
     // A worker that still has the first segment does not send it again.
     assert_eq!(cluster.logs.segment_lengths(worker).unwrap()[0], (1, 4));
 }

@@ -54,12 +54,14 @@ impl DataOwner {
             }
             _ => false,
         };
+
         let default_owner = || {
             root.parent()
                 .and_then(owner_of)
                 .or_else(service_user)
                 .filter(|_| is_new)
         };
+
         Some(DataOwner {
             ids: owner_of(&data_dir).or_else(default_owner)?,
             root: root.to_owned(),
@@ -98,6 +100,7 @@ impl DataOwner {
                 }
             }
         }
+
         if status.st_uid == 0 && (is_directory || status.st_nlink == 1) {
             chownat(
                 &entry,

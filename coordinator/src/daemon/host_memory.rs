@@ -87,6 +87,7 @@ mod tests {
             limit_after("sys/fs/cgroup/memory.max", "4000000000\n"),
             1_000
         );
+
         let version_1 = "sys/fs/cgroup/memory/old/memory.limit_in_bytes";
         assert_eq!(limit_after(version_1, "1000000000\n"), 400);
     }

@@ -56,6 +56,7 @@ impl ClusterMember {
                 ClusterMember::open(data_dir, arguments, store, authority, driver, runtime)?;
             return Ok((Some(members), initial_log));
         }
+
         recovery::protect_backups(store.as_ref(), data_dir, runtime)?;
         let log = open_log(data_dir)?;
         let members = log.recovered.base.membership.voters.len();
@@ -120,6 +121,7 @@ impl ClusterMember {
             roster.set_cluster(log.owner.cluster);
             (roster, InitialLog::Open(Box::new(log)))
         };
+
         runtime.spawn(network.clone().poll_peers(roster.clone()));
         runtime.spawn(maintain_membership(
             roster.clone(),
@@ -178,6 +180,7 @@ impl ClusterMember {
                 .into_iter()
                 .filter(|member| !member.is_leader)
         };
+
         let next = others().find(|member| member.is_voter && member.is_reachable);
         let Some(next) = next.filter(|_| self.roster.leader() == LeaderLocation::Local) else {
             return;
@@ -186,6 +189,7 @@ impl ClusterMember {
             to = next.address.map(tracing::field::display),
             "transferring leadership"
         );
+
         // A stopped driver has no leadership to transfer.
         let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
         while self.roster.leader() == LeaderLocation::Local
@@ -296,6 +300,7 @@ pub fn check_arguments(arguments: &CoordinatorArguments) -> Result<(), Error> {
         ))
         .with_help("dagmar coordinator init --data DIR    for a new cluster, on one host only"));
     }
+
     match arguments.store.as_deref() {
         None | Some("memory:") => Err(Error::new(
             Code::Usage,

@@ -135,6 +135,7 @@ fn run_daemon(
     let public_certificate = arguments.public_certificate()?;
     let identity_providers = arguments.identity_providers()?;
     let (address, listeners) = listen(arguments.listen)?;
+
     // Early, since workers that start at the same time look for the token.
     let local_token = PublishedToken::open(data_dir, address.port())?;
     let runtime = leaked_runtime()?;
@@ -301,6 +302,7 @@ fn start_audit_archiver(
         let local = std::mem::replace(&mut segments, AuditSegments(shared.store.clone()));
         runtime.block_on(segments.take_over(&local))?;
     }
+
     let archiver = AuditArchiver {
         driver: driver.clone(),
         segments: segments.clone(),
@@ -381,6 +383,7 @@ async fn open_store(
     let previous = recorded
         .split_once('\n')
         .filter(|(recorded_url, _)| *recorded_url == url && !store.is_private());
+
     // Only a store that is new to this coordinator gets a name.
     let probed = store.probe(previous.is_none().then_some(cluster)).await;
     let name = match (probed, previous) {
@@ -399,6 +402,7 @@ async fn open_store(
         }
         (Err(error), None) => return Err(error),
     };
+
     tracing::info!(store = url, "using shared store");
     let cache_bytes_max = arguments.cache_size.unwrap_or(CACHE_BYTES_DEFAULT);
     Ok(Some(NamedStore {
@@ -472,11 +476,13 @@ fn add_reflection_and_health(routes: Routes) -> Result<Routes, Error> {
             format!("cannot set up gRPC reflection: {error}"),
         )
     };
+
     let describe = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
+
     let (_, health) = tonic_health::server::health_reporter();
     Ok(routes
         .add_service(describe().build_v1().map_err(to_error)?)
@@ -522,12 +528,14 @@ fn external_address(advertised: Option<&Address>, address: SocketAddr) -> Option
             .filter(|bound| !bound.ip().is_loopback())
             .map(|bound| bound.to_string());
     }
+
     // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
     let route = || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.connect((Ipv4Addr::new(198, 51, 100, 1), DEFAULT_PORT))?;
         socket.local_addr()
     };
+
     let host = route()
         .map(|address| address.ip().to_string())
         .unwrap_or_else(|_| {
@@ -567,6 +575,7 @@ fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
     {
         return Ok(());
     }
+
     // Every new file system has this one.
     let is_foreign = |name: &OsStr| name != "lost+found";
     let mut entries = fs::read_dir(data_dir).map_err(to_error)?.flatten();

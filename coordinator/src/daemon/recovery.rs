@@ -60,6 +60,7 @@ fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
             }
         }
     }
+
     Err(Error::new(
         Code::Usage,
         "a coordinator is running in this data directory",
@@ -78,6 +79,7 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
                 .with_help("choose an empty directory with --data"),
         );
     }
+
     let _lock = exclude_daemons(data_dir)?;
     let (restored, created_at) = if source.contains("://") {
         let file = data_dir.join(DOWNLOADED_BACKUP_FILE);
@@ -95,6 +97,7 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
             &log,
             &finished_runs(&store, &runtime, Default::default()),
         )?;
+
         // The contents are in the log now.
         let _ = std::fs::remove_file(&file);
         (restored, Some(created_at))
@@ -138,6 +141,7 @@ fn deferred_positions(data_dir: &Path) -> Result<Option<HistoryPositions>, Error
             HistoryPosition(position.parse().unwrap_or_default()),
         ))
     };
+
     Ok(bytes.map(|it| {
         String::from_utf8_lossy(&it)
             .lines()
@@ -158,6 +162,7 @@ pub fn reconcile_with_store(
     let Some(since) = deferred_positions(data_dir)? else {
         return Ok(());
     };
+
     if let Some(store) = store.filter(|_| !LocalLogStore::is_uninitialized(&log)) {
         let old_log = data_dir.join(format!("log-uncompared-{}", clock::wall().0));
         let restored =
@@ -207,6 +212,7 @@ pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
         .with_help("dagmar coordinator recover --force    if the others are permanently lost")
         .with_help("restart the others if you can: two of three are enough, and nothing is lost"));
     }
+
     let old_log = data_dir.join(format!("log-until-{}", clock::wall().0 / 1_000_000));
     let restored = restore::from_survivor(&log, &old_log, &FinishedRuns::default())?;
     defer_reconciliation(data_dir, &restored)?;

@@ -142,6 +142,7 @@ impl AccessService for AccessGrpc {
                 let message = "the role must be viewer, submitter, operator or admin";
                 return Err(Error::new(Code::Usage, message));
             }
+
             let scope = scope(role, &request.namespaces, request.all_namespaces)?;
             let by = caller.administrator();
             let member = request.member.clone();
@@ -218,11 +219,13 @@ fn invitation(by: Administrator, request: v1::CreateTokenRequest) -> Result<Invi
         }
         _ => request.name,
     };
+
     let (lifetime, lifetime_max) = if request.api_token {
         (API_TOKEN_LIFETIME, API_TOKEN_LIFETIME_MAX)
     } else {
         (JOIN_TOKEN_LIFETIME, JOIN_TOKEN_LIFETIME_MAX)
     };
+
     let labels = request
         .allowed_labels
         .map(|allowed| allowed.labels.into_iter());
@@ -306,6 +309,7 @@ fn list(table: &MemberTable, admin: &Administrator, now: WallTime) -> Vec<v1::Me
             MemberKind::Sso(_) => ("sso", None),
             MemberKind::External(_) => ("external", None),
         };
+
         v1::MemberSummary {
             id: member.id.to_string(),
             name: member.name.clone(),
@@ -331,6 +335,7 @@ fn list(table: &MemberTable, admin: &Administrator, now: WallTime) -> Vec<v1::Me
                 .collect(),
         }
     };
+
     let mut members: Vec<_> = table
         .members()
         .filter(|it| admin.sees(it))
@@ -365,6 +370,7 @@ fn roles(member: &MemberRow, admin: &Administrator) -> Vec<v1::RoleGrant> {
                 .collect();
         }
     };
+
     match served {
         NamespaceSet::All => vec![grant(Role::Worker, "")],
         NamespaceSet::Only(names) => names

@@ -53,11 +53,13 @@ impl AuditService for AuditGrpc {
             ),
             id => parse_id(id).ok_or_else(|| malformed_status(MalformedMessage("page_token")))?,
         };
+
         let page_size = match request.page_size as usize {
             0 => PAGE_SIZE_MAX,
             size => size.min(PAGE_SIZE_MAX),
         };
         let filter = |record: &AuditRecord| may_read(&caller, record) && matches(&request, record);
+
         // One more record shows whether there is a next page.
         let query = AuditQuery {
             range: start..end,

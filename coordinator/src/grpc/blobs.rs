@@ -299,6 +299,7 @@ fn migrate_to_shared_store(
     {
         return Ok(());
     }
+
     let store = BlobStore::open(directory)?;
     let blobs = store.older_than(SystemTime::now() + BLOB_RETENTION)?;
     if !blobs.is_empty() {
@@ -397,6 +398,7 @@ impl BlobService for ClusterBlobs {
                 .await
                 .map_err(status_with_host)?;
         }
+
         Ok(Response::new(stream_blocking(
             extensions,
             read_chunks(self.clone(), blobs),
@@ -431,6 +433,7 @@ impl BlobService for ClusterBlobs {
                 .await
                 .map_err(|error| to_status(&error))?;
         }
+
         blocking(&self.store, move |store| {
             checkpoints::save(store, key, &run_id, fence, listing)
         })
@@ -449,6 +452,7 @@ impl BlobService for ClusterBlobs {
             let entry = CacheEntry::from_bytes(&entry).ok_or(MalformedMessage("cache entry"));
             parsed.push((parse_digest(&key)?, entry.map_err(malformed_status)?));
         }
+
         self.leased_run(caller, Fence(fence))
             .await
             .map_err(|error| to_status(&error))?;
@@ -541,6 +545,7 @@ async fn receive_parts(
         }
         open = Some(partial);
     }
+
     Err(Error::new(
         Code::Usage,
         "the stream ended before the last part of the blob",
@@ -577,6 +582,7 @@ fn read_chunks(
                 (blob, source.open_file(blob)?)
             }
         };
+
         let mut data = Vec::new();
         let read = (&file).take(FILE_CHUNK_BYTES).read_to_end(&mut data);
         read.map_err(|error| Error::storage("read", &source.store.path(blob), &error))?;
@@ -610,6 +616,7 @@ mod tests {
             writer.append(blob, b"content", true).unwrap();
             writer.commit().unwrap();
         }
+
         let store = SharedStore::open(&format!("file://{}", store_dir.path().display())).unwrap();
         let shared = NamedStore {
             store: store.clone(),

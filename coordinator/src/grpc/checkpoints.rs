@@ -38,6 +38,7 @@ pub fn save(
     if find(store, key)?.is_some_and(|(recorded_fence, _)| recorded_fence > fence) {
         return Ok(());
     }
+
     let dir = records_dir(store);
     let path = records_dir(store).join(key.to_string());
     match listing {

@@ -85,6 +85,7 @@ impl ClusterGrpc {
             let network = network.clone();
             calls.spawn(async move { network.health_of(&address).await });
         }
+
         calls
             .join_all()
             .await
@@ -122,6 +123,7 @@ impl ClusterGrpc {
         if reachable > remaining.len() / 2 {
             return Ok(());
         }
+
         let message = format!(
             "removing this coordinator would leave only {reachable} of {} reachable",
             remaining.len()
@@ -148,6 +150,7 @@ impl ClusterService for ClusterGrpc {
             let error = Error::new(Code::Interrupted, "the coordinator has stopped");
             return Err(to_status(&error));
         };
+
         Ok(Response::new(v1::GetStatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: self.cluster.clone(),
@@ -164,6 +167,7 @@ impl ClusterService for ClusterGrpc {
             .roster
             .as_ref()
             .map(|roster| roster.name_of(roster.local_id()));
+
         // An error may name the runs and the workers of any namespace.
         let sees_details = Caller::of(request.extensions()).sees_every_namespace();
         let checks = self
@@ -224,6 +228,7 @@ impl ClusterService for ClusterGrpc {
                 &Error::new(Code::Busy, message).with_help("dagmar cluster members"),
             ))
         };
+
         if !member.is_voter || !member.is_reachable {
             return refused("the target coordinator is unreachable or not a voter yet");
         }
@@ -232,6 +237,7 @@ impl ClusterService for ClusterGrpc {
             let transfer = DriverInput::Peer(PeerInput::Transfer(member.replica));
             let _ = self.handle.send(transfer);
         }
+
         let started_at = Instant::now();
         while !self.member(member.replica.0)?.is_leader {
             if started_at.elapsed() > TRANSFER_TIMEOUT {

@@ -47,6 +47,7 @@ impl ConnectionLimiter {
             // The connection may already be closed.
             let _ = shutdown(oldest, Shutdown::Both);
         }
+
         by_address.push_back((number, socket));
         ConnectionSlot {
             address,
@@ -106,6 +107,7 @@ mod tests {
             };
             (slot, is_closed)
         };
+
         let (authenticated, mut authenticated_closed) = connect(flooder);
         let (_unrelated, mut unrelated_closed) = connect(bystander);
         let (_oldest, mut oldest_closed) = connect(flooder);
@@ -113,11 +115,13 @@ mod tests {
             .map(|_| connect(flooder))
             .collect();
         authenticated.mark_authenticated(None);
+
         // The authenticated caller's slot is free.
         flood.push(connect(flooder));
         assert!(!oldest_closed());
         flood.push(connect(flooder));
         assert!(oldest_closed() && !unrelated_closed() && !flood[0].1());
+
         drop((authenticated, _unrelated, _oldest, flood));
         assert!(limiter.0.lock().unwrap().by_address.is_empty());
         assert!(authenticated_closed(), "its socket is closed");

@@ -127,12 +127,14 @@ impl ConnectionAcceptor {
                     continue;
                 }
             };
+
             let permit = self.permits.clone().try_acquire_owned();
             let (Ok(permit), Ok(socket)) = (permit, stream.as_fd().try_clone_to_owned()) else {
                 // Dropping the stream closes it.
                 tracing::debug!(%address, "connection rejected: too many connections");
                 continue;
             };
+
             let slot = self.limiter.acquire(address.ip(), socket);
             let acceptor = self.clone();
             tokio::spawn(async move {
@@ -163,6 +165,7 @@ impl ConnectionAcceptor {
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         let slot = Arc::new(slot);
         let calls = OpenCalls::default();
         let mut info = ConnectionInfo {
@@ -185,6 +188,7 @@ impl ConnectionAcceptor {
                 .map(Arc::new);
             return Ok(AcceptedConnection::new(self, stream, info, permit));
         }
+
         if is_local {
             return Ok(AcceptedConnection::new(self, stream, info, permit));
         }

@@ -157,6 +157,7 @@ async fn forward(State(forwarder): State<Forwarder>, request: Request, next: Nex
         Ok(Route::Remote(leader)) => send(leader, request, hops).await,
         Err(error) => Err(error),
     };
+
     result.unwrap_or_else(|error| {
         to_status(&error)
             .into_http::<tonic::body::Body>()

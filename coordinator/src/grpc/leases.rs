@@ -109,6 +109,7 @@ impl WorkerTransport for WorkerStreams {
                 .drain(..)
                 .map(|stream| (stream, StreamEvent::Closed)),
         );
+
         // Released only at the end, or a fast sender could fill `events` without bound.
         let mut reservations = Vec::new();
         loop {
@@ -205,6 +206,7 @@ impl LeaseGrpc {
                 };
                 hello.worker = worker;
             }
+
             let reservation = Some(allowance.take_message());
             let event = IncomingEvent::Stream(stream, StreamEvent::Message(message), reservation);
             if !self.send_to_driver(event).await {
@@ -378,6 +380,7 @@ mod tests {
             };
             check_hello(&caller, &hello).map_err(|error| error.report())
         };
+
         assert_eq!(check_worker(7, PROTOCOL_VERSION), Ok(()));
         assert!(
             check_worker(8, PROTOCOL_VERSION)

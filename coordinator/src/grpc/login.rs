@@ -156,6 +156,7 @@ impl LoginService for LoginGrpc {
                 Outcome::Session(blocking(&self.members, |it| start_session(it, identity)).await?)
             }
         };
+
         Ok(Response::new(v1::LoginResponse {
             outcome: Some(outcome),
         }))

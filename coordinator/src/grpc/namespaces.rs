@@ -109,6 +109,7 @@ fn parse_settings(changes: Option<v1::NamespaceChanges>) -> Result<Vec<Namespace
     if weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
         return invalid(format!("the weight must be between 1 and {WEIGHT_MAX}"));
     }
+
     if description
         .as_ref()
         .is_some_and(|text| text.len() > DESCRIPTION_BYTES_MAX)
@@ -117,6 +118,7 @@ fn parse_settings(changes: Option<v1::NamespaceChanges>) -> Result<Vec<Namespace
             "the description must be at most {DESCRIPTION_BYTES_MAX} bytes"
         ));
     }
+
     let settings = [
         description.map(NamespaceSetting::Description),
         weight.map(NamespaceSetting::Weight),

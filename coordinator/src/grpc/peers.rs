@@ -84,6 +84,7 @@ impl PeerService for PeerGrpc {
             self.roster
                 .set_address(ReplicaId(caller.replica_id), address);
         }
+
         let PeerHandshake {
             instance_id,
             replica,
@@ -176,6 +177,7 @@ impl PeerService for PeerGrpc {
             let error = Error::new(Code::Busy, "another snapshot transfer is in progress");
             return Err(to_status(&error));
         };
+
         let (sender, responses) = mpsc::channel(RESPONSES_MAX);
         let log_dir = self.log_dir.clone();
         let driver = self.driver.clone();

@@ -50,12 +50,14 @@ impl Quotas {
             QuotaKind::Call => (CLIENT_CALLS_MAX, "calls"),
             QuotaKind::Connection => (CLIENT_CONNECTIONS_MAX, "connections"),
         };
+
         let has_worker_quota = member.role == Role::Worker && kind != QuotaKind::PermanentStream;
         let limit = if has_worker_quota {
             WORKER_QUOTA
         } else {
             limit
         };
+
         let key = (member.name.clone(), kind);
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(key.clone()).or_default();
@@ -70,6 +72,7 @@ impl Quotas {
                     "dagmar token create ROLE --for PROGRAM    gives a program its own limit",
                 ));
         }
+
         *count += 1;
         Ok(Permit {
             counts: self.0.clone(),
@@ -116,10 +119,12 @@ mod tests {
             exhaust(Role::Worker, "1", QuotaKind::Stream).len(),
             WORKER_QUOTA
         );
+
         let permanent = exhaust(Role::Worker, "1", QuotaKind::PermanentStream).len();
         assert_eq!(permanent, PERMANENT_STREAMS_MAX);
         anna.pop();
         assert_eq!(exhaust(Role::Viewer, "anna", QuotaKind::Stream).len(), 1);
+
         drop(anna);
         assert!(quotas.0.lock().unwrap().is_empty());
     }

@@ -249,6 +249,7 @@ impl run_service_server::RunService for RunGrpc {
         } else {
             WatchDetail::Steps
         };
+
         let run = parse_run_id(&request.run_id)?;
         let after = request
             .after_index
@@ -280,6 +281,7 @@ impl run_service_server::RunService for RunGrpc {
             offset: request.offset,
             include_metrics: request.include_metrics,
         };
+
         // Offsets are tracked here, per attempt, because the output of steps is interleaved.
         let mut offsets = HashMap::new();
         let from = request.offset;
@@ -305,6 +307,7 @@ impl run_service_server::RunService for RunGrpc {
             }
             Ok(message)
         };
+
         Ok(Response::new(relay(
             fragments,
             alive,
@@ -321,6 +324,7 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
+
         // A list of runs repeats the reason of each.
         if request.reason.len() > RUN_CONTEXT_NAME_BYTES_MAX {
             let message = format!(
@@ -328,6 +332,7 @@ impl run_service_server::RunService for RunGrpc {
             );
             return Err(to_status(&Error::new(Code::Usage, message)));
         }
+
         let reason = Cancellation::by(&user, &request.reason);
         let cancel = move |runs: &dyn RunService| {
             if request.skip_finalizers {
@@ -465,6 +470,7 @@ impl run_service_server::RunService for RunGrpc {
                 &error.with_detail(format!("the limit is {APPROVAL_BYTES_MAX} bytes")),
             ));
         }
+
         let run = parse_run_id(&run_id)?;
         let path = parse_optional_path(&path)?;
         let approval = ApprovalRequest {
@@ -516,6 +522,7 @@ impl run_service_server::RunService for RunGrpc {
                 None if request.original => RetrySource::Original,
                 None => RetrySource::Recorded,
             };
+
             let steps = steps
                 .iter()
                 .map(|step| parse_step_path(step))
@@ -604,6 +611,7 @@ impl run_service_server::RunService for RunGrpc {
                     runs_non_idempotent: request.run_non_idempotent,
                 },
             };
+
             let is_id_generated = request.run_id_generated;
             let submitter = Some(submitter);
             let request = ReproduceRequest {

@@ -53,6 +53,7 @@ fn compile_with(
         request.run_id = format!("run-{:.8}", Digest::of(&request.request_id));
         request.run_id_generated = true;
     }
+
     if request.pipeline.is_empty() {
         return if request.graph.is_empty() {
             Err(Error::new(
@@ -115,6 +116,7 @@ pub fn bind_logical_time(submission: &mut Submission, now: WallTime) -> Result<(
         context,
         ..
     } = submission;
+
     // `apply` rejects a malformed graph with a better message.
     let (Ok(settings), Ok(declared)) = (
         graph::decode_settings(graph),
@@ -122,6 +124,7 @@ pub fn bind_logical_time(submission: &mut Submission, now: WallTime) -> Result<(
     ) else {
         return Ok(());
     };
+
     settings.validate()?;
     let graph = Graph {
         settings,
@@ -157,6 +160,7 @@ fn check_graph(graph: &[u8], evaluator: &Evaluator) -> Result<(), Error> {
     if expressions.is_empty() {
         return Ok(());
     }
+
     evaluator.run(
         &CheckConditions(expressions.into_iter().collect()),
         &NoBlobs,
@@ -211,6 +215,7 @@ mod tests {
             request.run_id,
             submit_pipeline(pipeline, &[]).unwrap().run_id
         );
+
         let graph = v1::SubmitRunRequest {
             context: Default::default(),
             ..request
@@ -237,6 +242,7 @@ mod tests {
             assert_eq!(submission, first);
             submission.context.partition.unwrap().key
         };
+
         assert_eq!(bound(&[("target", "dev")]), "1970-01-10");
         assert_eq!(
             bound(&[("target", "\"prod\""), ("day", "\"2026-12-01\"")]),
@@ -258,6 +264,7 @@ mod tests {
                 Submitter::default(),
             )
         };
+
         assert!(submit(encode(&graph).into()).is_ok());
         graph.conditions[0].when = Some(format!("params.x{}", "[0]".repeat(1_300)));
         let error = submit(encode(&graph).into()).unwrap_err();

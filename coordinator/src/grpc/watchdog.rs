@@ -98,6 +98,7 @@ impl Watchdog {
             })
         });
         tokio::spawn(self.watch(Arc::downgrade(&call)));
+
         // Blocking work continues when a client cancels its call, so the handler keeps the permit.
         let handler = tokio::spawn(async move {
             next.run(request).await.map(|body| {
@@ -147,6 +148,7 @@ impl Watchdog {
                 .waiting_since
                 .is_some_and(|since| since.elapsed() > self.stall_timeout)
         };
+
         // Like a broken connection, so that a client that follows a run resumes by itself.
         (has_stalled(&call.request) || has_stalled(&call.response)).then(|| {
             let timeout = self.stall_timeout;
@@ -226,6 +228,7 @@ impl HttpBody for ResponseBody {
             this.is_finished = true;
             return Poll::Ready(Some(last_frame(status, this.is_grpc)));
         }
+
         if state.pending.is_empty() {
             state.waiting_since = None;
             state.waker = Some(context.waker().clone());
@@ -237,6 +240,7 @@ impl HttpBody for ResponseBody {
                 None => return Poll::Ready(None),
             }
         }
+
         state.waiting_since = Some(Instant::now());
         let length = state.pending.len().min(CHUNK_BYTES);
         let chunk = Chunk {

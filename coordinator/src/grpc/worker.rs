@@ -160,11 +160,13 @@ async fn receive_logs(
             .collect(),
         has_removals: false,
     };
+
     let mut tombstone_changes = logs.tombstones.subscribe();
     let existing = blocking(logs, move |logs| logs.segment_lengths(worker)).await?;
     if responses.send(Ok(stored(existing))).await.is_err() {
         return Ok(());
     }
+
     loop {
         let request = tokio::select! {
             request = requests.message() => request?,
@@ -183,6 +185,7 @@ async fn receive_logs(
             logs.set_fault(worker, reason);
             continue;
         }
+
         let v1::StoreLogsRequest {
             segment,
             offset,

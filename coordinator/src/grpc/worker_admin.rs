@@ -185,6 +185,7 @@ fn summary_within(
             value: value.to_owned(),
         })
     };
+
     let mut summary = summary(worker, now);
     summary.labels = worker.labels.iter().filter_map(label).collect();
     if *worker.namespaces != NamespaceSet::All {
@@ -203,6 +204,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         (None, true) => v1::WorkerStatus::Lost,
         (None, false) => v1::WorkerStatus::Disconnected,
     };
+
     let amount = |(name, amount): (&String, &u64)| v1::ResourceAmount {
         name: name.clone(),
         amount: *amount,

@@ -41,6 +41,7 @@ impl Archiver {
                     history.backlog().finish(batch);
                 }
             };
+
             std::thread::Builder::new()
                 .name("archiver".to_owned())
                 .spawn(work)?;
@@ -73,6 +74,7 @@ fn archive_batch(
     } else {
         Ok(())
     };
+
     let mut leaving = Vec::new();
     for (run, progress) in batch.iter_mut() {
         if *progress == Progress::Written && driver.cluster().is_held(*run) {
@@ -80,6 +82,7 @@ fn archive_batch(
         }
         leaving.extend((*progress == Progress::Written).then_some(*run));
     }
+
     if !leaving.is_empty() && history.commit(leaving.clone()).is_err() {
         // This coordinator no longer leads. It keeps the runs until the next leader has them.
         let has_left = move |state: NamespaceView<'_>| {
@@ -130,6 +133,7 @@ fn write_batch(
                 }
             }
         }
+
         if added.is_empty() {
             continue;
         }

@@ -84,6 +84,7 @@ impl Backlog {
         if !timeout.timed_out() {
             return Ok(());
         }
+
         let message = format!(
             "{} finished runs are waiting to be archived",
             queue.runs.len()
@@ -104,6 +105,7 @@ impl Backlog {
                 self.has_work.notify_one();
                 return Some(batch);
             }
+
             queue = match queue
                 .due
                 .first()
@@ -151,6 +153,7 @@ impl Queue {
             Some(last) => (last + BATCH_INTERVAL).max(now + BATCH_DELAY),
             None => now + BATCH_DELAY,
         };
+
         let is_first = self.due.first().is_none_or(|(first, _)| due < *first);
         self.batch_time = Some(due);
         self.runs.insert(
@@ -206,6 +209,7 @@ impl Queue {
                 Progress::Held => (HELD_POLL_INTERVAL, backoff),
                 Progress::Unwritten | Progress::Written => (backoff, BACKOFF_MAX.min(backoff * 2)),
             };
+
             self.runs.insert(
                 run,
                 QueuedRun {
@@ -236,6 +240,7 @@ mod tests {
             batches.push(numbers(&queue.take(at(run * 100))));
             queue.add(RunNo(run), at(run * 100));
         }
+
         batches.retain(|batch| !batch.is_empty());
         assert_eq!(
             batches,
@@ -253,6 +258,7 @@ mod tests {
         queue.add(RunNo(1), now);
         now += BATCH_DELAY;
         assert_eq!(queue.take(now), [(RunNo(1), Progress::Unwritten)].into());
+
         for _ in 0..6 {
             queue.finish([(RunNo(1), Progress::Written)].into(), now);
             // Neither a new term nor a waiting caller shortens the backoff.
@@ -262,6 +268,7 @@ mod tests {
             now = due;
             assert_eq!(queue.take(now), [(RunNo(1), Progress::Written)].into());
         }
+
         assert_eq!(waits, [1, 2, 4, 8, 8, 8]);
         queue.finish([(RunNo(1), Progress::Done)].into(), now);
         assert!(queue.due.is_empty() && queue.runs.is_empty());
@@ -283,6 +290,7 @@ mod tests {
             for progress in batch.values_mut() {
                 *progress = Progress::Done;
             }
+
             backlog.finish(batch);
             assert_eq!(
                 submission.join().unwrap(),

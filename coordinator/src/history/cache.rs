@@ -71,6 +71,7 @@ impl BlockCache {
             bytes.extend(fetched);
             break;
         }
+
         let first = blocks.start * BLOCK_BYTES;
         bytes.truncate((range.end - first) as usize);
         Ok(bytes.split_off(bytes.len().min((range.start - first) as usize)))
@@ -88,6 +89,7 @@ impl BlockCache {
                 let _ = fs::remove_file(self.path(&key));
                 return;
             }
+
             blocks.uses += 1;
             let last_use = blocks.uses;
             blocks.by_last_use.insert(last_use, key.clone());
@@ -178,6 +180,7 @@ mod tests {
             assert_eq!(bytes, Ok(part(range)));
             is_fetched
         };
+
         let files = || fs::read_dir(&cache.directory).unwrap().count();
         assert!(is_fetched(5..BLOCK_BYTES + 9) && !is_fetched(1..2));
         assert!(is_fetched(3 * BLOCK_BYTES + 1..segment.bytes));
@@ -185,6 +188,7 @@ mod tests {
             !is_fetched(1..2) && files() == 2,
             "the block that was used last stays"
         );
+
         fs::write(cache.path(&("s".into(), 0)), "damaged").unwrap();
         assert!(is_fetched(1..2) && is_fetched(0..segment.bytes) && files() == 2);
         cache.retain([]);

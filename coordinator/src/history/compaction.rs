@@ -156,12 +156,14 @@ impl<'a> Rewriter<'a> {
                 }
                 Ok(())
             };
+
             copy().map_err(|error| {
                 history
                     .suspect_if_damaged(source, error)
                     .at(store.describe(source))
             })?;
         }
+
         let position = sources
             .iter()
             .filter_map(position_of)

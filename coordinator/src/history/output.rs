@@ -79,6 +79,7 @@ pub(super) fn add(
             &bytes,
         )
     };
+
     for (fence, location) in locations {
         let is_stored = stored.iter().any(|key| has_fence(key, fence));
         let is_added = !is_stored && append_attempt(history, &location, &mut bytes);
@@ -142,6 +143,7 @@ impl OutputCompleter {
         if due.is_empty() {
             return Ok(());
         }
+
         let mut writer = history.writer()?;
         for key in due {
             let (run, generation) = key.clone();
@@ -162,6 +164,7 @@ impl OutputCompleter {
                 break;
             }
         }
+
         if writer.is_empty() {
             Ok(())
         } else {
@@ -200,6 +203,7 @@ impl LogReader for RunOutputReader {
         let Some(entry) = self.entry_with(location.fence)? else {
             return logs.read(location, consume);
         };
+
         let first = entry
             .chunks
             .partition_point(|(fence, _)| *fence < location.fence);
@@ -249,6 +253,7 @@ impl RunOutputReader {
         let Some(key) = stored.iter().find(|key| has_fence(key, fence)) else {
             return Ok(None);
         };
+
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = cache.iter().find(|entry| entry.key == *key) {
             return Ok(Some(entry.clone()));
@@ -256,6 +261,7 @@ impl RunOutputReader {
         while cache.iter().map(|entry| entry.bytes.len()).sum::<usize>() > READER_CACHE_BYTES_MAX {
             cache.pop_front();
         }
+
         let Some(bytes) = self.history.read_body(key)? else {
             return Ok(None);
         };
@@ -266,6 +272,7 @@ impl RunOutputReader {
         {
             return Err(self.damaged(key, &"is truncated"));
         }
+
         cache.push_back(Arc::new(OutputEntry {
             key: key.clone(),
             bytes,

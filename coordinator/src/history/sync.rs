@@ -61,6 +61,7 @@ impl Rounds {
         if let Some(percent) = status.rebuilt {
             return Err(rebuilding_error(percent));
         }
+
         match &status.error {
             Some(error) => Err(error.clone()),
             None if status.finished >= round => Ok(()),
@@ -147,6 +148,7 @@ impl Rounds {
             }
             Err(_) => {}
         }
+
         status.finished = status.started;
         status.rebuilt = None;
         status.error = result.err();
@@ -187,12 +189,14 @@ pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
                 false
             });
         }
+
         drop(history);
         let wait = if has_more {
             Duration::ZERO
         } else {
             POLL_INTERVAL
         };
+
         if woken.recv_timeout(wait) == Err(RecvTimeoutError::Disconnected) {
             return;
         }
@@ -223,6 +227,7 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
     // In this order, a segment that this coordinator adds meanwhile is not taken for a deleted one.
     let known = index.segments()?;
     let mut listed = store.list()?;
+
     // A listing is not atomic, and can miss both a merged segment and its replacement.
     if listed != known {
         listed.extend(store.list()?);
@@ -253,11 +258,13 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
                 contents => fetched.push(contents.map(|entries| (segment.clone(), entries))),
             }
         }
+
         if is_rebuild {
             history.0.rounds.report_progress(done, total);
         }
         fetched
     };
+
     if is_rebuild {
         history.0.rounds.report_progress(0, total);
         index.load(&added, CONCURRENCY, fetch)?;
@@ -270,6 +277,7 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
     } else {
         index.update(&dropped, added.chunks(CONCURRENCY).flat_map(fetch))?;
     }
+
     let existing = index.segments()?;
     // The cache may have the corrupt bytes of a segment that has been restored.
     let suspects = history.0.damaged.segments();

@@ -204,6 +204,7 @@ impl Watcher {
                 end = self.end();
             }
         }
+
         // Everything that led to the end was sent before the end could be seen.
         let remaining = events.try_iter().take(events.len()).collect::<Vec<_>>();
         if self.process_events(remaining).is_some()
@@ -226,6 +227,7 @@ impl Watcher {
                 WatchItem::Reset { missed } => dropped += missed,
             }
         }
+
         if dropped > 0 && !self.send(RunChange::Missed { count: dropped }) {
             return None;
         }
@@ -377,6 +379,7 @@ fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
     } else {
         None
     };
+
     // The last poll of a cancelled step is not its result.
     let ended = ended.filter(|(_, end)| {
         *status != NodeStatus::Cancelled
@@ -387,11 +390,13 @@ fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
         // The step had no process, or its end was not seen.
         _ => *at,
     };
+
     let index = match status {
         NodeStatus::Leased => record.attempts.last().map(|last| last.grant_index),
         _ if is_retry => record.attempt(number).map(|failed| failed.record_index),
         _ => record.end_index.filter(|_| status.has_ended()),
     };
+
     let has_failed = is_retry || *status == NodeStatus::Failed;
     let item = has_failed.then(|| view.item(*section, indices)).flatten();
     Some(StepChange {

@@ -50,6 +50,7 @@ impl LiveRuns {
                 state.within(&namespace).find_run(&id)?.number(),
             ))
         };
+
         let pending = self.read(read)?.ok_or_else(|| no_such_run(run))?;
         let mut matching = pending.iter().filter(|approval| {
             decision
@@ -78,6 +79,7 @@ impl LiveRuns {
                 let reason = state.redact_fault(worker.namespaces, reason);
                 is_relevant.then(|| format!("worker {} {reason}", worker.name))
             };
+
             let messages = faults
                 .into_iter()
                 .filter_map(|(worker, reason)| match worker {
@@ -130,6 +132,7 @@ impl LiveRuns {
         let mut context = submission.context.clone();
         // Every run starts here, so no client chooses this.
         context.namespace = self.namespace.to_field();
+
         // Only a submission of this process itself has no submitter yet.
         context.submitter.get_or_insert_with(user::submitter);
         context.validate()?;
@@ -141,6 +144,7 @@ impl LiveRuns {
             let (Some(graph), Some(parameters)) = (graph, parameters) else {
                 continue;
             };
+
             let lookup = history.map(|it| it.lookup(&submission.run, submission.is_id_generated));
             let submit = SubmitRun {
                 request: submission.request,
@@ -165,6 +169,7 @@ impl LiveRuns {
                     }))
                 }
             };
+
             match self.propose_with_retries(&command)? {
                 Reply::Submitted { run, .. } => return Ok(run),
                 Reply::Refused(Refusal::NotStaged) => {}
@@ -214,6 +219,7 @@ impl LiveRuns {
                     .workers()
                     .filter(|it| !it.is_removed && it.namespaces.contains(&namespace))
             };
+
             let run = state.within(&namespace).find_run(&id);
             let mut lines = if members().all(|worker| worker.ready_session.is_none()) {
                 vec![explain::no_workers_message(members().next().is_some())]
@@ -222,6 +228,7 @@ impl LiveRuns {
                     query::unschedulable_steps(state, run.number())
                 }))
             };
+
             let pools = run
                 .into_iter()
                 .flat_map(|run| state.within(&namespace).undefined_pools(run.graph()));
@@ -388,6 +395,7 @@ impl RunAccess for LiveRuns {
                     .with_help(format!("dagmar why {run}")),
             );
         };
+
         // Each step is a separate request, whose id is stable if the client retries the call.
         for (index, path) in (0..).zip(steps) {
             let request = RequestId(request.0.wrapping_add(index));
@@ -425,6 +433,7 @@ impl RunAccess for LiveRuns {
             } else {
                 user
             };
+
             let decision = record::ApprovalDecision {
                 is_approved: *is_approved,
                 user: user.to_owned(),
@@ -452,6 +461,7 @@ impl RunAccess for LiveRuns {
             let reasons = query::wait_reasons(state, running_trials, number, path.as_deref());
             Some((path, reasons, state.log_time().max(running_trials.now)))
         };
+
         let reasons = self
             .handle
             .read_with_running_trials(read)
@@ -462,6 +472,7 @@ impl RunAccess for LiveRuns {
             reasons.splice(..0, self.quarantine_reason(run).filter(|_| is_found));
             reasons
         };
+
         if let [query::WaitReason::RunEnded { .. }] = reasons[..] {
             // The run is not archived yet.
             let run_log = self.run_log(run)?;
@@ -469,6 +480,7 @@ impl RunAccess for LiveRuns {
                 dagmar_runs::explain::why(&run_log.record, run_log.entries, path.as_deref())?;
             return Ok(with_quarantine(reasons));
         }
+
         let holders = LockHolders {
             of_pool: &|pool| self.logs.pool_occupancy(pool),
             of_paths: &|step| self.logs.path_holder(step),
@@ -509,6 +521,7 @@ fn approval_mismatch_error(
         (None, []) => format!("{run} is not waiting for approval"),
         (None, all) => format!("{} steps of {run} are waiting for approval", all.len()),
     };
+
     let error = Error::new(Code::NotFound, message);
     match pending {
         [] => error.with_help(format!("dagmar why {run}")),

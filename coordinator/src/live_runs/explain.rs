@@ -132,6 +132,7 @@ fn pool_details(pool: &PoolId, occupancy: &PoolOccupancy) -> Vec<String> {
             format_count(u64::from(*size), "slot")
         )],
     };
+
     details.extend(
         holders
             .iter()
@@ -179,6 +180,7 @@ fn quota_details(quota: &QuotaUsage) -> Vec<String> {
             "request less in a new run, or ask an admin for: {command}"
         )];
     }
+
     let [used, needed, reserved] = [quota.used, quota.needed, quota.reserved]
         .map(|it| format_quota_amount(quota.resource, it));
     let mut details = vec![format!("{used} in use, and the step needs {needed}")];
@@ -212,6 +214,7 @@ fn render_reason(
             ..Explanation::new(path, message)
         };
     }
+
     let details = match &reason {
         WaitReason::Unschedulable { workers, .. } => {
             let mut details: Vec<String> = workers
@@ -224,6 +227,7 @@ fn render_reason(
                 }
                 _ => false,
             };
+
             // A worker that lacks a secret has already been given instructions.
             let is_unfixable =
                 |obstacle: &UnschedulableReason| obstacle.is_permanent() && !lacks_secret(obstacle);
@@ -279,6 +283,7 @@ fn render_reason(
         }
         _ => Vec::new(),
     };
+
     let approval = match &reason {
         WaitReason::Approval { prompt, .. } => Some(prompt.clone()),
         _ => None,
@@ -316,6 +321,7 @@ fn render_reason(
         }
         reason => reason_message(reason, now),
     };
+
     Explanation {
         path,
         message,
@@ -734,6 +740,7 @@ mod tests {
         else {
             return;
         };
+
         *away_since = Some(LogTime(3_000_000));
         check(
             running,

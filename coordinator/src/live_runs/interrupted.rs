@@ -57,6 +57,7 @@ impl InterruptedRuns {
             let _guard = panic_context::applying(position.index);
             state.apply(position, batch, &mut applied);
         }
+
         for fence in state
             .guarded_leases()
             .into_iter()
@@ -64,6 +65,7 @@ impl InterruptedRuns {
         {
             running_trials.insert(fence, None);
         }
+
         Ok(InterruptedRuns {
             state: Mutex::new(state),
             running_trials,

@@ -41,6 +41,7 @@ pub fn logs(
     if status != RunStatus::Running && !query.follow {
         return logs::stream_stored(live.run_log(run)?.entries, live.logs.clone(), query);
     }
+
     let hold = live.handle.hold(number);
     // Subscribe before the first read, so that a change in between is seen twice, not missed.
     let events = live.subscribe(number)?;
@@ -56,6 +57,7 @@ pub fn logs(
         has_step_ended: false,
         _hold: hold,
     };
+
     // Read before responding: the run may have been archived just before the hold was taken.
     let has_ended = follower.reload()?;
     let produce = move || {
@@ -131,6 +133,7 @@ impl LogFollower {
             if is_finished && !has_new_output {
                 return Ok(());
             }
+
             let first = if has_new_output {
                 events.try_recv().map_err(|_| RecvTimeoutError::Timeout)
             } else {
@@ -145,6 +148,7 @@ impl LogFollower {
                     recv(self.live.closed) -> _ => return Err(StreamEnd::ClientGone),
                 }
             };
+
             match first {
                 Ok(first) => {
                     let rest = events.try_iter().take(events.len());
@@ -204,6 +208,7 @@ impl LogFollower {
                 WatchItem::Reset { .. } => has_missed = true,
             }
         }
+
         if has_missed {
             return Ok(self.reload()?);
         }
@@ -253,6 +258,7 @@ impl LogFollower {
                 .open
                 .get(&key)
                 .map_or(self.query.offset, |open| open.bytes_sent);
+
             // Logs need no parameters.
             let attempt = AttemptRecord {
                 parameters: Vec::new(),
@@ -275,6 +281,7 @@ impl LogFollower {
         let mut is_ending = false;
         let mut finished = Vec::new();
         let mut in_order: Vec<_> = self.open.iter_mut().collect();
+
         // Oldest first, since only a part of long output is merged at a time. The start of a
         // running attempt is not known yet.
         in_order.sort_by_key(|(_, OpenAttempt { attempt, .. })| {
@@ -294,6 +301,7 @@ impl LogFollower {
                 PollResult::Finished => finished.push(key.clone()),
             }
         }
+
         if !merge.flush() {
             return Err(StreamEnd::ClientGone);
         }
@@ -326,6 +334,7 @@ fn poll_attempt(
             Err(StreamEnd::ClientGone)
         };
     };
+
     let Some(output) = live.logs.live(&location, *bytes_sent)? else {
         return Ok(PollResult::Ending);
     };
@@ -336,6 +345,7 @@ fn poll_attempt(
             return Err(StreamEnd::ClientGone);
         }
     }
+
     Ok(if has_new_output {
         PollResult::NewOutput
     } else {

@@ -79,6 +79,7 @@ impl Observation {
                 CLOCK.with_error(peers.clock_error(self.now)),
             ]);
         }
+
         results.extend(
             self.backup_age
                 .map(|age| BACKUP.with_error(backup_error(age))),
@@ -248,6 +249,7 @@ mod tests {
             is_reachable: true,
             report: Default::default(),
         };
+
         let mut peers = PeerFacts {
             members: [1, 2, 3].map(member).to_vec(),
             is_voter: true,
@@ -302,11 +304,13 @@ mod tests {
             failures(|_, peers| peers.members[2].is_reachable = false),
             ["peers"]
         );
+
         let diverged = StateComparison::Undecided(LogIndex(256));
         assert_eq!(
             failures(|_, peers| peers.comparison = diverged),
             ["consistency"]
         );
+
         let minute = Span::from_secs(60);
         for time in [NOW.plus(minute), NOW.minus(minute)] {
             assert_eq!(

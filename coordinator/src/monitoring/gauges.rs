@@ -51,6 +51,7 @@ impl StateSummary {
                 all.map(|(name, pipeline)| (namespace.clone(), name.clone(), pipeline.results))
             })
         };
+
         let pipelines = deployed().take(if is_leader { PIPELINE_SERIES_MAX } else { 0 });
         StateSummary {
             totals: state.totals(),
@@ -97,6 +98,7 @@ impl Monitor {
         let Some(summary) = self.summarize(is_leader) else {
             return;
         };
+
         totals(out, &summary);
         queue(out, &summary.demand);
         namespaces(out, &summary.namespaces);
@@ -153,6 +155,7 @@ fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
     );
     let help = "Number of voters that this coordinator reaches, including itself";
     out.set("dagmar_raft_voters_reachable", help, reachable as f64);
+
     // While a disk is being replaced, two members have the same address.
     let mut peers: BTreeMap<String, bool> = BTreeMap::new();
     for member in members
@@ -161,6 +164,7 @@ fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
     {
         *peers.entry(member.name()).or_default() |= member.is_reachable;
     }
+
     out.declare(
         "dagmar_raft_peer_reachable",
         "1 if this coordinator reaches the peer",
@@ -168,6 +172,7 @@ fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
     for (peer, is_reachable) in &peers {
         out.sample(&[("peer", peer)], f64::from(*is_reachable));
     }
+
     out.declare(
         "dagmar_raft_peer_failed",
         "1 if the peer has reported a fatal error",
@@ -204,6 +209,7 @@ fn totals(out: &mut Gauges, summary: &StateSummary) {
             .filter(|worker| worker.condition.label() == state);
         out.sample(&[("state", state)], workers.count() as f64);
     }
+
     let cpus = |millis: u64| millis as f64 / 1_000.0;
     out.set(
         "dagmar_cpus",
@@ -287,6 +293,7 @@ fn namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
             }
         }
     };
+
     by_resource(
         "dagmar_namespace_usage",
         "What each namespace uses, by resource",
@@ -310,6 +317,7 @@ fn namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
             status.footprint as f64,
         );
     }
+
     out.declare(
         "dagmar_namespace_waiting",
         "Number of queued runs and ready steps, by namespace",
@@ -369,6 +377,7 @@ fn pipelines(
                 }
             }
         };
+
     gauge(
         "dagmar_pipeline_last_success_timestamp_seconds",
         "When a run of the deployed pipeline last succeeded",

@@ -90,6 +90,7 @@ impl Monitor {
         if let Some(backups) = &monitor.subjects.backups {
             runtime.spawn(monitor.clone().check_store(backups.store.clone()));
         }
+
         let checker = monitor.clone();
         spawn_thread("health", move || checker.run_checks())?;
         Ok(monitor)
@@ -117,6 +118,7 @@ impl Monitor {
             if let Some(cluster) = &observation.cluster {
                 worker_log.update(&cluster.workers, observation.is_leader);
             }
+
             self.recorder.run_upkeep();
             let has_leader = observation.cluster.is_some();
             std::thread::sleep(if has_leader {
@@ -135,6 +137,7 @@ impl Monitor {
             pending.take_if(|response| !response.is_empty());
             return None;
         }
+
         let driver = &self.subjects.driver;
         let response = pending.get_or_insert_with(|| {
             let (sender, response) = bounded(1);

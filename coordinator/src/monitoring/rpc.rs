@@ -29,6 +29,7 @@ async fn middleware(request: Request, next: Next) -> Response {
     let Some(method) = method.filter(|method| !method.starts_with("PeerService/")) else {
         return next.run(request).await;
     };
+
     let started_at = rule.filter(|rule| !rule.is_stream).map(|_| Instant::now());
     let mut call = Call {
         method,
@@ -36,6 +37,7 @@ async fn middleware(request: Request, next: Next) -> Response {
         code: Code::Cancelled,
     };
     let response = next.run(request).await;
+
     // A call that fails before its first message has its status in the headers.
     let status = response.headers().get(Status::GRPC_STATUS);
     call.finish(status.map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes())));

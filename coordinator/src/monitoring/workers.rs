@@ -34,6 +34,7 @@ impl WorkerStatus {
             (Some(_), Some(reason)) => WorkerCondition::Unhealthy(escape_invisible(reason)),
             (Some(_), None) => WorkerCondition::Connected,
         };
+
         Some(WorkerStatus {
             id: worker.id,
             name: worker.name.clone(),

@@ -40,6 +40,7 @@ pub(super) fn serve(registry: &Weak<NamespaceRegistry>, tasks: &Receiver<(Namesp
                 backlogs.entry(namespace.clone()).or_default(),
             );
         }
+
         let next_poll = Instant::now() + POLL_INTERVAL;
         while Instant::now() < next_poll {
             let (namespace, task) = match tasks.recv_deadline(next_poll) {

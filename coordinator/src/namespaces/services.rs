@@ -113,6 +113,7 @@ impl ClusterResources {
                 shared.store.url()
             );
         }
+
         let durable = shared.as_ref().filter(|shared| !shared.store.is_private());
         let history = ClusterHistory::start(HistoryConfig {
             data_dir,

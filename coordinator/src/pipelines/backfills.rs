@@ -48,6 +48,7 @@ impl Pipelines {
                 calendar.key(current.previous())
             )));
         }
+
         if request.max_runs > MAX_RUNS_MAX {
             let message = format!("a backfill can have at most {MAX_RUNS_MAX} runs at once");
             return Err(Error::new(Code::Usage, message));
@@ -84,11 +85,13 @@ impl Pipelines {
         if last == current {
             warnings.push(format!("{} has not ended yet", calendar.key(last)));
         }
+
         if pipeline.paused_by.is_some() {
             warnings.push(format!(
                 "{name} is paused; runs start after `dagmar pipeline resume {name}`"
             ));
         }
+
         // After the first attempt of a repeated request, nothing may be left to select.
         let is_needed =
             !partitions.is_empty() || self.driver.read(move |it| it.has_answered(id))?;
@@ -97,6 +100,7 @@ impl Pipelines {
             let id = self.change(name, PipelineChange::CreateBackfill { request: id, plan })?;
             backfill = Some(self.backfill(id)?);
         }
+
         Ok(v1::CreateBackfillResponse {
             backfill,
             partitions,
@@ -116,6 +120,7 @@ impl Pipelines {
             })?,
             name => vec![(name.into(), self.find(name)?)],
         };
+
         let mut backfills = Vec::new();
         for (name, pipeline) in &pipelines {
             backfills.extend(
@@ -145,6 +150,7 @@ impl Pipelines {
                 ));
             }
         };
+
         let v1::Backfill {
             pipeline,
             first,
@@ -184,6 +190,7 @@ fn parse_steps(name: &str, graph: &Graph, steps: &[String]) -> Result<Vec<String
             format!("a backfill can name at most {STEPS_MAX} steps"),
         ));
     }
+
     let parse = |step: &String| {
         let path = parse_step_path(step)?;
         if path.is_empty() || !graph.may_contain(&path) {
@@ -216,11 +223,13 @@ pub(super) fn describe(
         BackfillState::Cancelled => v1::BackfillState::Cancelled,
         BackfillState::Finished => v1::BackfillState::Finished,
     };
+
     let filter = match plan.filter {
         BackfillFilter::All => v1::BackfillFilter::Unspecified,
         BackfillFilter::Missing => v1::BackfillFilter::Missing,
         BackfillFilter::Failed => v1::BackfillFilter::Failed,
     };
+
     v1::Backfill {
         id: backfill.id,
         pipeline: name.to_owned(),

@@ -30,6 +30,7 @@ pub fn between(
     if lines.is_empty() && old.graph != new.graph {
         lines.push("changed the definition of the pipeline".to_owned());
     }
+
     lines.extend(value_changes("parameter ", [old, new].map(parameters)));
     if services(&old.context) != services(&new.context) || old.tag != new.tag {
         lines.push("changed the configuration".to_owned());
@@ -148,6 +149,7 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
                 predecessors[to.0 as usize].insert((kind, section.name(from)));
             }
         }
+
         for (node, predecessors) in section.nodes().zip(predecessors) {
             let path = format!("{prefix}{}", section.name(node));
             let mut task = None;
@@ -170,6 +172,7 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
                 NodeKind::Wait(number) => wait = Some(graph.wait(number)),
                 NodeKind::Stub => {}
             }
+
             let when = graph
                 .condition(number, node)
                 .map(|condition| condition.when.as_deref());

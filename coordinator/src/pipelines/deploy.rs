@@ -49,6 +49,7 @@ impl Pipelines {
             }
             None => None,
         };
+
         let unset = &request.unset_parameters;
         let kept = keep_parameters(old.as_ref(), &mut new, &graph, unset)?;
         check_startable(&graph, &new)?;
@@ -67,6 +68,7 @@ impl Pipelines {
                 "the previous version of {name} was deployed from {project}"
             ));
         }
+
         let mut activation = self.activation(&name, pipeline.as_deref(), &graph, new.request)?;
         warnings.extend(self.undeployed(&activation)?);
         warnings.extend(skipped_partitions(&graph.settings)?);
@@ -93,6 +95,7 @@ impl Pipelines {
             }
             self.summary(&name, &*self.find(&name)?)
         };
+
         Ok(v1::DeployPipelineResponse {
             pipeline: Some(summary),
             is_changed,
@@ -112,6 +115,7 @@ impl Pipelines {
         let name = &request.name;
         let id = optional_request_id(&request.request_id)?;
         let pipeline = self.find(name)?;
+
         // A repeated request must not go back twice, or fail because it has reached the first version.
         if self.driver.read(move |state| state.has_answered(id))? {
             let pipeline = Some(self.summary(name, &pipeline));
@@ -120,6 +124,7 @@ impl Pipelines {
                 changes: Vec::new(),
             });
         }
+
         let version = match request.version {
             0 => pipeline
                 .versions
@@ -244,6 +249,7 @@ fn pipeline_name(requested: String, graph: &Graph) -> Result<String, Error> {
     } else {
         requested
     };
+
     if is_pipeline_name(&name) {
         return Ok(name);
     }
@@ -317,6 +323,7 @@ fn keep_parameters(
             format!("cannot unset {}: no such parameter", sanitize(name)),
         ));
     }
+
     let old_graph = old.decode_graph()?;
     let is_kept = |name: &str| {
         let was_removed = declares(&old_graph, name) && !declares(graph, name);
@@ -324,6 +331,7 @@ fn keep_parameters(
             && !(is_explicit(new, name) || was_removed || graph.settings.binds(name))
             && !unset.iter().any(|it| it == name)
     };
+
     let kept: Vec<_> = old
         .parameters
         .iter()
@@ -362,6 +370,7 @@ fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
             "dagmar run NAME -p {name}=…    after the deployment"
         )));
     }
+
     let is_supplied = |name: &str| {
         settings.triggers.is_empty()
             || settings.binds(name)
@@ -398,6 +407,7 @@ mod tests {
                 ..RunContext::default()
             },
         };
+
         let versions = [(0, describe_version(&from("host/a", "https://host/a")))].into();
         let mut pipeline = DeployedPipeline::default();
         pipeline.versions = versions;

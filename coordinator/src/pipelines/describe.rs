@@ -68,6 +68,7 @@ impl Pipelines {
                 &request.partitions,
             )?
         };
+
         // The rest is useful even while the store is unavailable.
         let digest = pipeline.current_version().template;
         let template = template::load(&self.blobs, digest, name, RequestId::default());
@@ -117,6 +118,7 @@ impl Pipelines {
                 .ok_or_else(|| refusal_error(PipelineRefusal::NoSuchVersion(number)))?;
             template::load(&self.blobs, version.template, name, RequestId::default())
         };
+
         let right = Some(request.right_version)
             .filter(|it| *it > 0)
             .unwrap_or(pipeline.current);
@@ -264,6 +266,7 @@ fn partition_page(
         let [first, last] = [listed.first(), listed.last()].map(|it| *it.unwrap_or(&oldest));
         (listed, first, last, last.0 - first.0 + 1)
     };
+
     let text = |from: i32, to: i32| {
         let from = oldest.max(PartitionNo(from));
         let to = newest.min(PartitionNo(to));
@@ -272,6 +275,7 @@ fn partition_page(
         }
         format!("{}..{}", calendar.key(from), calendar.key(to))
     };
+
     Ok(PartitionPage {
         partitions: listed
             .into_iter()
@@ -377,6 +381,7 @@ pub(super) fn partition_status(
         None if waiting_for.is_empty() => v1::PartitionState::Missing,
         None => v1::PartitionState::Waiting,
     };
+
     v1::PartitionStatus {
         key: calendar.key(number),
         state: state.into(),

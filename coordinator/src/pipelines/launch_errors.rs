@@ -52,6 +52,7 @@ mod tests {
                 .record(&pipeline.into(), &Error::new(code, text))
                 .is_some()
         };
+
         assert!(is_reported("etl", Code::Busy, "10 runs wait"));
         assert!(!is_reported("etl", Code::Busy, "11 runs wait"));
         assert!(
@@ -61,6 +62,7 @@ mod tests {
         );
         assert!(is_reported("train", Code::Busy, "11 runs wait"));
         assert!(is_reported("etl", Code::Storage, "the disk is full"));
+
         errors.remove("etl");
         assert!(is_reported("etl", Code::Storage, "the disk is full"));
     }

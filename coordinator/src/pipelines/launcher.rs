@@ -86,6 +86,7 @@ impl LauncherThread {
         else {
             return;
         };
+
         let mut timeout = Duration::ZERO;
         loop {
             select! {
@@ -116,6 +117,7 @@ impl LauncherThread {
             self.pipelines.launch_errors.clear();
             return Ok(false);
         }
+
         let now = trusted_time(
             clock::wall(),
             roster.and_then(|roster| roster.quorum_time()),
@@ -132,6 +134,7 @@ impl LauncherThread {
                 Err(error) => self.report(&work.name, &error),
             }
         }
+
         let has_planned = !commands.is_empty()
             && self
                 .pipelines
@@ -161,6 +164,7 @@ impl LauncherThread {
         } else {
             Vec::new()
         };
+
         let remaining: BTreeMap<&str, &[Launch]> = remaining
             .chunk_by(|a, b| a.name == b.name)
             .map(|it| (&*it[0].name, it))
@@ -170,6 +174,7 @@ impl LauncherThread {
                 .get(&*launch.name)
                 .is_some_and(|it| it.contains(launch))
         };
+
         let mut has_progressed = false;
         for (name, failure) in failures {
             match failure {
@@ -196,6 +201,7 @@ impl LauncherThread {
             };
             return self.pipelines.change(&launch.name, abandon).map(|_| true);
         }
+
         let previous = self.backoffs.get(&launch.name);
         let delay = previous.map_or(POLL_INTERVAL, |it| BACKOFF_MAX.min(it.delay * 2));
         let backoff = Backoff {
@@ -244,6 +250,7 @@ impl Pipelines {
             };
             return self.runs.retry(request, StartMode::Detached).map(drop);
         }
+
         let graph = submission.decode_graph()?;
         launch.prepare(&mut submission, &graph, now)?;
         let run = self.runs.submit(submission.into())?.run;
@@ -268,6 +275,7 @@ fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> 
             let _ = sender.send(work(item));
         }
     };
+
     std::thread::scope(|scope| {
         for _ in 1..items.len().min(THREADS_MAX) {
             // This thread does the work of one that cannot start.

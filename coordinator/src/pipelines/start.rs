@@ -38,6 +38,7 @@ impl Pipelines {
         } = request;
         let arguments = BTreeMap::from_iter(parameters);
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
+
         // First, because the current version may no longer accept these parameters.
         if let Some(response) = self.find_duplicate(&name, key.as_deref(), &arguments)? {
             return Ok(response);
@@ -67,6 +68,7 @@ impl Pipelines {
             submission.run = check_run_id(&run_id)?;
             submission.is_id_generated = false;
         }
+
         let response = describe(&submission.run, &submission.context);
         let partition = submission.context.partition.as_ref();
         let open = partition
@@ -126,6 +128,7 @@ impl Pipelines {
             // Of two values with one name, `bind` keeps the later.
             parameters.insert(0, (partitioning.name.as_str().into(), Value::text(key)));
         }
+
         context
             .explicit_parameters
             .extend(deployment.arguments.keys().cloned());
@@ -154,6 +157,7 @@ impl Pipelines {
                 format!("an idempotency key must be at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes");
             return Err(Error::new(Code::Usage, message));
         }
+
         let pipeline = self.find(name)?;
         let Some(run) = pipeline.run_with_key(key) else {
             return Ok(None);
@@ -163,6 +167,7 @@ impl Pipelines {
             Err(error) if error.code == Code::NotFound => RunContext::default(),
             run_log => run_log?.record.context,
         };
+
         if context
             .deployment
             .as_ref()
@@ -173,6 +178,7 @@ impl Pipelines {
                 Error::new(Code::RequestReused, message).with_help("use one key for each event")
             );
         }
+
         Ok(Some(v1::StartPipelineResponse {
             is_duplicate: true,
             ..describe(run, &context)
@@ -196,6 +202,7 @@ impl ChildStarter for Pipelines {
                 .iter()
                 .map(|(name, value)| (name.to_string(), value))
         };
+
         let values = given()
             .map(|(name, value)| (name, value.to_json()))
             .collect();
@@ -262,6 +269,7 @@ fn check_known(graph: &Graph, stored: &[(Arc<str>, Value)], name: &str) -> Resul
     if graph.parameters.iter().all(|it| it.is_implicit) || known.contains(&name) {
         return Ok(());
     }
+
     Err(Error::new(
         Code::BadPipeline,
         format!("the pipeline has no parameter {}", sanitize(name)),

@@ -93,6 +93,7 @@ pub(super) fn load(
         .with_help("deploy the pipeline again"),
         _ => error,
     };
+
     let template = read(blobs, template).and_then(|bytes| Template::decode(&bytes));
     let Template {
         graph,
@@ -170,6 +171,7 @@ pub fn latest_for(
     context
         .explicit_parameters
         .extend(own.iter().map(|(name, _)| name.to_string()));
+
     // Of two values with one name, `bind` keeps the later.
     parameters.extend(own);
     context.scheduled_time = record.context.scheduled_time;

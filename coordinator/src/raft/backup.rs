@@ -90,12 +90,14 @@ impl Backups {
                 let Ok(applied) = self.driver.read(|state| state.last_applied()) else {
                     return;
                 };
+
                 let started_at = Instant::now();
                 let stored = if applied == last {
                     Ok(applied)
                 } else {
                     self.store_one(RETAINED_BACKUPS)
                 };
+
                 match stored {
                     Ok(index) => {
                         last = index;
@@ -114,6 +116,7 @@ impl Backups {
                     .clamp(BACKUP_INTERVAL, BACKUP_INTERVAL_MAX);
             }
         };
+
         std::thread::Builder::new()
             .name("backup".to_owned())
             .spawn(work)
@@ -150,6 +153,7 @@ impl Backups {
             }
             Ok(index)
         });
+
         // A leftover only wastes space until the next backup overwrites it.
         let _ = fs::remove_dir_all(&*staging_dir);
         stored
@@ -199,6 +203,7 @@ pub async fn check_format(store: &SharedStore) -> Result<(), Error> {
     let Some((name, _)) = newest(store).await? else {
         return Ok(());
     };
+
     // The leader of a running cluster may have deleted this backup since.
     if store
         .get_bytes(&name)

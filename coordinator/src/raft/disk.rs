@@ -48,6 +48,7 @@ impl DiskThread {
                 let _ = driver.send(DriverInput::DiskFailed(error.to_string()));
             }
         };
+
         let thread = std::thread::Builder::new()
             .name("disk".to_owned())
             .spawn(work)?;
@@ -93,6 +94,7 @@ fn serve(
         LogTarget::Open(store) => (Some(store), None),
         LogTarget::New(create) => (None, Some(create)),
     };
+
     // The time of the first write that the fsynced watermark does not cover.
     let mut unsynced_since: Option<Instant> = None;
     loop {
@@ -117,6 +119,7 @@ fn serve(
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
+
         let is_due = unsynced_since.is_some_and(|since| since.elapsed() >= WATERMARK_SYNC_DELAY);
         if let Some(store) = store.as_mut().filter(|_| is_due) {
             store.sync_watermark()?;

@@ -247,6 +247,7 @@ impl DriverHandle {
         let Some(record) = record else {
             return self.commit(commands);
         };
+
         commands.insert(1, record);
         let mut replies = self.commit(commands)?;
         if replies.remove(1) == Reply::Done {
@@ -321,6 +322,7 @@ impl DriverHandle {
             // The client may have gone away meanwhile.
             let _ = sender.send(result);
         };
+
         self.send(DriverInput::Read(Box::new(read), self.consistency))?;
         let result = reply.recv().map_err(|_| DriverStopped)?;
         let result = result.unwrap_or_else(|panicked| panicked.resume());

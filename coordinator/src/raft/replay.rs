@@ -117,6 +117,7 @@ mod tests {
                 data,
             }
         };
+
         let log: Vec<_> = (1..=50).map(entry).collect();
         let decoded: Vec<_> = decode_batches(&log, LogIndex(1)).collect();
         let indices = decoded.iter().map(|(position, _)| position.index.0);
@@ -124,6 +125,7 @@ mod tests {
             indices.eq((2..=50).filter(|index| *index != 3)),
             "empty entries are skipped"
         );
+
         for (position, batch_read) in decoded {
             assert_eq!(
                 batch_read.ok(),

@@ -94,6 +94,7 @@ pub fn from_survivor(
         last_time = Some(batch.wall);
         state.apply(position, batch, &mut applied);
     }
+
     // Before anything changes, since the store may be unreachable.
     let finished = finished.among_runs_of(&state)?;
     fs::rename(log_dir, old_log_dir).map_err(|error| Error::storage("rename", log_dir, &error))?;
@@ -133,6 +134,7 @@ fn create_log(
     {
         state.mark_archived_after_backup(&namespace, &run, generation, status);
     }
+
     let mut commands = Vec::new();
     for hello in drained {
         let worker = state.scoped_worker_id(hello.worker);
@@ -142,6 +144,7 @@ fn create_log(
             enabled: true,
         });
     }
+
     // Workers cannot tell: they forget a trial once the old cluster has recorded its outcome.
     let paused = state.pending_non_idempotent_steps();
     for (namespace, run, _) in &paused {
@@ -153,6 +156,7 @@ fn create_log(
             by: Some(PAUSED_BY.into()),
         });
     }
+
     let LogPosition { index, term } = apply(&mut state, commands);
     let live = state
         .runs()

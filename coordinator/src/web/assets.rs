@@ -90,6 +90,7 @@ impl Asset {
         let tag = self
             .tag
             .get_or_init(|| format!("\"{}\"", Digest::of(&self.content)));
+
         // Weak, because both encodings have it.
         let weak_tag = format!("W/{tag}");
         let caching = if self.name.starts_with(HASHED) {
@@ -97,6 +98,7 @@ impl Asset {
         } else {
             "no-cache"
         };
+
         let headers = [
             (header::CONTENT_TYPE, content_type(self.name)),
             (header::CACHE_CONTROL, caching),
@@ -109,6 +111,7 @@ impl Asset {
         if is_unmodified(request, tag) {
             return (StatusCode::NOT_MODIFIED, headers).into_response();
         }
+
         match accepts_gzip(request).then(|| self.gzipped()).flatten() {
             Some(body) => (headers, [(header::CONTENT_ENCODING, "gzip")], body).into_response(),
             None => (headers, self.content.clone()).into_response(),
@@ -192,9 +195,11 @@ mod tests {
                     .contains("immutable")
             );
         }
+
         let index = get(&FILES["/"], header::IF_NONE_MATCH, "\"old\"");
         assert_eq!(index.status(), StatusCode::OK);
         assert_eq!(index.headers()[header::CACHE_CONTROL], "no-cache");
+
         let tag = index.headers()[header::ETAG].to_str().unwrap();
         assert_eq!(
             get(&FILES["/"], header::IF_NONE_MATCH, tag).status(),

@@ -82,6 +82,7 @@ async fn respond(
         } = signer.verify(&request.uri, clock::wall())?;
         (selector, Some(sha256), inline)
     };
+
     let lookup = call(
         &request.extensions,
         v1::GetArtifactRequest {
@@ -100,6 +101,7 @@ async fn respond(
             Error::new(Code::NotFound, message).with_help("open the file in the web UI again")
         );
     }
+
     let tag = format!("\"{}\"", content.hash);
     let size = content.size;
     let name = file_name(&artifact);
@@ -135,6 +137,7 @@ async fn respond(
             return Ok((StatusCode::RANGE_NOT_SATISFIABLE, range).into_response());
         }
     };
+
     let length = range.end - range.start;
     let mut body = Body::empty();
     if request.method == Method::GET {
@@ -301,6 +304,7 @@ mod tests {
             };
             select(&headers.iter().map(parse).collect(), "\"a\"", 10)
         };
+
         for (range, expected) in [
             ("bytes=2-4", Part(2..5)),
             ("bytes=2-", Part(2..10)),
@@ -315,6 +319,7 @@ mod tests {
         ] {
             assert_eq!(check(&[("range", range)]), expected, "{range}");
         }
+
         assert_eq!(
             check(&[("range", "bytes=2-"), ("if-range", "\"a\"")]),
             Part(2..10)

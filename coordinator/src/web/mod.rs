@@ -106,6 +106,7 @@ async fn json_gateway(request: Request, next: Next) -> Response {
             .with_detail("the request has the header `Origin: null`");
         return json::error_response(&error).map(axum::body::Body::new);
     }
+
     if !json::is_call(&request) {
         return next.run(request).await;
     }
@@ -113,6 +114,7 @@ async fn json_gateway(request: Request, next: Next) -> Response {
         Ok(request) => request,
         Err(error) => return json::error_response(&error).map(axum::body::Body::new),
     };
+
     // A transcoded call has new headers, but `dagmar ui` and GetSession need this one.
     let namespace = request.headers().get(NAMESPACE_HEADER).cloned();
     let call = tower::service_fn(move |mut request: axum::http::Request<Body>| {

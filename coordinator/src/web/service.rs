@@ -80,6 +80,7 @@ impl UiSource {
                 .keys()
                 .next()
         };
+
         let namespace = named.or_else(first).cloned().unwrap_or_default();
         let role = grants.and_then(|grants| grants.role_in(&namespace));
         v1::GetSessionResponse {
@@ -119,6 +120,7 @@ impl WebService for WebGrpc {
                 extensions.get().filter(|_| is_named),
             )
         };
+
         let (source, location) = match &self.source {
             UiSource::Directory(name) => (v1::RunSource::Directory, name),
             UiSource::Bundle(name) => (v1::RunSource::Bundle, name),
@@ -126,6 +128,7 @@ impl WebService for WebGrpc {
                 (v1::RunSource::Cluster, address)
             }
         };
+
         Ok(Response::new(v1::GetSessionResponse {
             source: source.into(),
             location: location.clone(),

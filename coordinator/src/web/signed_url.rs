@@ -95,6 +95,7 @@ impl UrlSigner {
         let [signature, grant, name] = path.split('/').collect::<Vec<_>>()[..] else {
             return None;
         };
+
         // Browsers and proxies may change how a name is escaped.
         let name: Vec<u8> = percent_decode_str(name).collect();
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;

@@ -39,6 +39,7 @@ fn killed_store(temp: &TempDir) -> PathBuf {
                 .unwrap();
         }
     }
+
     let killed = temp.path().join("killed");
     copy(&live, &killed);
     killed
@@ -67,9 +68,11 @@ fn count_detected(
         }
         name => name.into(),
     };
+
     let bytes = fs::read(killed.join(&file)).unwrap();
     copy(&killed, &probe);
     let intact = contents(&probe).unwrap();
+
     // Opening the store does not change the other files.
     let is_detected = |damaged: &[u8], describe: &dyn Fn() -> String| {
         fs::write(probe.join(&file), damaged).unwrap();
@@ -92,6 +95,7 @@ fn count_detected(
             }
         }
     };
+
     let flips = positions(&bytes).into_iter().filter(|(offset, bit)| {
         is_detected(&flipped(&bytes, *offset, *bit), &|| {
             format!("bit {bit} of byte {offset}")
@@ -159,6 +163,7 @@ fn only_the_commit_selector_bit_can_hide_an_entry_from_a_stale_watermark() {
         fs::write(probe.join("log.redb"), log).unwrap();
         contents(&probe)
     };
+
     let bytes = fs::read(probe.join("log.redb")).unwrap();
     let intact = open(&bytes).unwrap();
     let bits = (0..HEADER_BYTES).flat_map(|offset| (0..8).map(move |bit| (offset, bit)));

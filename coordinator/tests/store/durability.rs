@@ -31,6 +31,7 @@ fn all_transactions_survive_a_restart() {
         [b"first".to_vec(), b"second".to_vec()]
     );
     assert_eq!(recovered.hard_state.vote, Some(OWNER.replica));
+
     let mut node = TestReplica::open(temp.path());
     node.propose(&vec![7; 100 << 10]);
     drop(node);
@@ -46,17 +47,20 @@ fn a_partially_created_store_is_ignored() {
         LocalLogStore::open(temp.path()),
         Err(StoreError::NoLog { .. })
     ));
+
     fs::write(temp.path().join("log.redb.new"), b"half of a log").unwrap();
     assert!(matches!(
         LocalLogStore::open(temp.path()),
         Err(StoreError::NoLog { .. })
     ));
+
     let node = TestReplica::create(temp.path(), b"first");
     drop(node);
     assert_eq!(
         payloads(&contents(temp.path()).unwrap().0),
         [b"first".to_vec()]
     );
+
     let base = RecoveredLog::bootstrap(&[OWNER.replica]).base;
     let recreated = LocalLogStore::create(temp.path(), OWNER, &base, &empty_persist());
     assert!(matches!(recreated, Err(StoreError::Exists { .. })));
@@ -84,6 +88,7 @@ fn entries_of_a_later_leader_replace_uncommitted_ones() {
     for text in [b"a", b"b", b"c"] {
         node.propose(text);
     }
+
     // A new leader tells a follower to replace everything from entry 5 on, which was never
     // committed.
     let entry = |index: u64, text: &'static [u8]| LogEntry {
@@ -92,6 +97,7 @@ fn entries_of_a_later_leader_replace_uncommitted_ones() {
         kind: EntryKind::Data,
         data: text.into(),
     };
+
     let hard_state = HardState {
         term: Term(9),
         vote: None,
@@ -122,6 +128,7 @@ fn a_snapshot_survives_a_restart_and_allows_truncation() {
         matches!(refused, Err(StoreError::NotSnapshotted { .. })),
         "no snapshot covers it yet"
     );
+
     let chunks = [vec![1; 1 << 20], vec![2; 10], Vec::new()];
     node.snapshots
         .save(&meta, &mut chunks.clone().into_iter())
@@ -149,6 +156,7 @@ fn two_snapshots_are_kept_and_an_unfinished_one_is_removed() {
             .unwrap();
         saved.push(meta);
     }
+
     assert_eq!(node.snapshots.list().unwrap(), saved[2..]);
     let unfinished = temp
         .path()
@@ -202,6 +210,7 @@ fn a_snapshot_from_the_leader_replaces_the_log() {
             "{case}"
         );
         assert_eq!(recovered.hard_state, hard_state, "{case}");
+
         let entry = LogEntry {
             index: LogIndex(51),
             term: Term(8),
@@ -220,6 +229,7 @@ fn a_snapshot_from_the_leader_replaces_the_log() {
             .unwrap();
         assert_eq!(payloads(&contents(path).unwrap().0), [b"next"], "{case}");
     }
+
     fs::remove_dir_all(temp.path().join("snapshots")).unwrap();
     let error = contents(temp.path()).unwrap_err();
     assert!(error.contains("snapshot at entry 50 is missing"), "{error}");
@@ -239,6 +249,7 @@ fn a_stale_or_foreign_log_is_refused() {
     let error = contents(&live).unwrap_err();
     assert!(error.contains("the log was rolled back"), "{error}");
     assert!(error.contains("restore from a backup"), "{error}");
+
     let other = temp.path().join("other");
     let owner = LogOwner {
         storage: StorageId(10),
@@ -263,6 +274,7 @@ fn a_failed_write_poisons_the_snapshot_store() {
         .save(&meta, &mut std::iter::empty())
         .unwrap_err();
     assert!(matches!(first, StoreError::Io { .. }), "{first}");
+
     fs::remove_file(temp.path().join("snapshots")).unwrap();
     let second = node
         .snapshots

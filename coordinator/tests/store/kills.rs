@@ -46,11 +46,13 @@ fn acknowledged_writes_survive_a_kill() {
             assert_eq!(acknowledged, 0, "round {round}");
             continue;
         }
+
         let (recovered, state) = contents(temp.path()).unwrap();
         assert!(
             recovered.last_index().0 >= acknowledged,
             "round {round}: {acknowledged} is lost"
         );
+
         for entry in recovered
             .entries
             .iter()
@@ -63,6 +65,7 @@ fn acknowledged_writes_survive_a_kill() {
                 "round {round}"
             );
         }
+
         if !state.is_empty() {
             snapshots += 1;
             assert_eq!(
@@ -72,6 +75,7 @@ fn acknowledged_writes_survive_a_kill() {
             );
         }
     }
+
     assert!(
         acknowledged > 100,
         "only {acknowledged} entries in all rounds"

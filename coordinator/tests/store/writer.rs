@@ -25,6 +25,7 @@ fn the_writer() {
     } else {
         TestReplica::create(temp, b"")
     };
+
     let stdout = std::io::stdout();
     loop {
         let next = node.applied.0.0 + 1;

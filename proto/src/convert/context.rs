@@ -69,6 +69,7 @@ mod tests {
             ..RunContext::default()
         };
         assert_eq!(submitted_context(&context.to_bytes()).unwrap(), context);
+
         let descriptor = crate::POOL
             .as_ref()
             .unwrap()

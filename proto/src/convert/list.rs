@@ -21,6 +21,7 @@ pub fn list_query(request: v1::ListRunsRequest) -> Result<ListRunsQuery, Malform
     } else {
         request.page_size
     };
+
     let statuses = request.statuses.into_iter().map(run_status_from_wire);
     Ok(ListRunsQuery {
         statuses: statuses.collect::<Result<_, _>>()?,
@@ -99,6 +100,7 @@ impl From<v1::EstimateEndTimeResponse> for Option<Eta> {
                 runs,
             });
         }
+
         let (earliest, latest) = response.earliest_time.zip(response.latest_time)?;
         Some(Eta::Between {
             earliest: wall_time(&earliest),

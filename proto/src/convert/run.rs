@@ -65,6 +65,7 @@ pub fn submission(message: v1::SubmitRunRequest) -> Result<Submission, Malformed
     if parameters.windows(2).any(|pair| pair[0].0 == pair[1].0) {
         return Err(MalformedMessage("parameters (duplicate name)"));
     }
+
     Ok(Submission {
         request: request_id(&message.request_id)?,
         run: RunId::new(&message.run_id),

@@ -259,6 +259,7 @@ pub(super) fn exit_reason_to_wire(reason: ExitReason) -> v1::ExitReason {
         ExitReason::ProcessLimit => Reason::ProcessLimit(true),
         ExitReason::OutOfDisk => Reason::OutOfDisk(true),
     };
+
     v1::ExitReason {
         reason: Some(reason),
     }

@@ -257,6 +257,7 @@ impl StartDecoder {
         if trial.items.len() != trial.lists.len() {
             return Err(MalformedMessage("map names"));
         }
+
         let names = trial.lists.into_iter().zip(trial.items);
         let split = |names: String| {
             names
@@ -264,6 +265,7 @@ impl StartDecoder {
                 .map(Arc::from)
                 .collect()
         };
+
         let maps = names.map(|(lists, items)| MapNames {
             lists: split(lists),
             items: split(items),
@@ -320,6 +322,7 @@ impl StartDecoder {
             ),
             None => None,
         };
+
         let mut overlay = ValueView::default();
         if message.ranks.len() != message.values.len() {
             return Err(MalformedMessage("ranks"));

@@ -23,6 +23,7 @@ pub fn timeline_query(request: v1::GetTimelineRequest) -> Result<TimelineQuery, 
     } else {
         request.page_size
     };
+
     let statuses = request.statuses.into_iter().map(node_status_from_wire);
     let statuses = statuses.collect::<Result<_, _>>();
     Ok(TimelineQuery {

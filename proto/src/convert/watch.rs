@@ -29,6 +29,7 @@ impl From<&RunChange> for v1::WatchRunResponse {
                 reason: reason.to_string(),
             }),
         };
+
         v1::WatchRunResponse {
             change: Some(change),
         }

@@ -66,6 +66,7 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
             })
         }
     };
+
     v1::LeaseRequest {
         sequence,
         message: Some(message),
@@ -113,6 +114,7 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, M
             FromWorker::Returned(returned.collect())
         }
     };
+
     Ok(Sequenced {
         sequence: request.sequence,
         message,
@@ -149,6 +151,7 @@ pub fn lease_response(
         ToWorker::Stale => Message::Stale(v1::Stale {}),
         ToWorker::Release(function) => Message::Release(resident_to_wire(&function)),
     };
+
     v1::LeaseResponse {
         sequence,
         message: Some(message),
@@ -182,6 +185,7 @@ pub fn to_worker(
         Message::Stale(v1::Stale {}) => ToWorker::Stale,
         Message::Release(function) => ToWorker::Release(resident_from_wire(function)),
     };
+
     Ok(Sequenced {
         sequence: response.sequence,
         message,
@@ -307,6 +311,7 @@ fn outcome_to_wire(outcome: &Outcome) -> v1::Outcome {
         }
         TrialStatus::Cancelled => (v1::AttemptStatus::Cancelled, None),
     };
+
     let outputs = outcome.outputs.iter().map(|output| {
         let v1::NamedValue {
             name, json, kind, ..
@@ -341,6 +346,7 @@ fn outcome_from_wire(message: v1::Outcome) -> Result<Outcome, MalformedMessage> 
         )?)?),
         _ => return Err(MalformedMessage("outcome status")),
     };
+
     let mut outputs = Vec::with_capacity(message.outputs.len());
     for output in message.outputs {
         let source = output_source_from_wire(output.source)?;
@@ -350,6 +356,7 @@ fn outcome_from_wire(message: v1::Outcome) -> Result<Outcome, MalformedMessage> 
             source,
         });
     }
+
     outputs.sort_by(|a, b| a.key.cmp(&b.key));
     if outputs.windows(2).any(|pair| pair[0].key == pair[1].key) {
         return Err(MalformedMessage("outputs (duplicate name)"));

@@ -67,6 +67,7 @@ pub fn error_response(error: &Error) -> Response<Body> {
         tonic::Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
+
     let mut response = respond(
         JSON,
         Body::new(Full::from(format!("{}\n", error.to_json()))),
@@ -97,6 +98,7 @@ where
             format!("unknown method {}", sanitize(path)),
         ))
     })?;
+
     // Prevents CSRF: browsers send other content types cross-origin without a preflight.
     if !has_content_type(&head.headers, JSON) {
         let error = Error::new(Code::Usage, format!("the content type must be {JSON}"));
@@ -104,6 +106,7 @@ where
             &error.with_help(format!("curl -H 'content-type: {JSON}'")),
         ));
     }
+
     let usage_error = |message: String| to_status(&Error::new(Code::Usage, message));
     let body = body.collect().await;
     let body = body.map_err(|error| usage_error(format!("cannot read the request: {error}")))?;
@@ -136,6 +139,7 @@ where
         });
         return Ok(respond(NDJSON, Body::new(StreamBody::new(lines))));
     }
+
     match messages.message().await? {
         Some(message) => Ok(respond(JSON, Body::new(Full::from(json_line(&message))))),
         None => Err(Status::internal("the method returned no response")),

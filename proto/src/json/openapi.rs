@@ -26,6 +26,7 @@ pub fn describe(pool: &DescriptorPool) -> Value {
             paths.insert(path, json!({ "post": operation(&mut schemas, &method) }));
         }
     }
+
     paths.insert(
         "/artifacts/{runId}/{path}".to_owned(),
         json!({ "get": download_operation() }),
@@ -52,6 +53,7 @@ fn operation(schemas: &mut Schemas, method: &MethodDescriptor) -> Value {
     } else {
         ("application/json", "The response.")
     };
+
     let request = schemas.reference(&method.input());
     let response = schemas.reference(&method.output());
     json!({
@@ -76,6 +78,7 @@ fn download_operation() -> Value {
             "description": description, "schema": { "type": "string" },
         })
     };
+
     let content = json!({ "application/octet-stream": {} });
     json!({
         "operationId": "DownloadArtifact",
@@ -127,6 +130,7 @@ impl Schemas {
             "google.protobuf.Duration" => return json!({ "type": "string", "examples": ["1.5s"] }),
             _ => {}
         }
+
         if !self.by_name.contains_key(name) {
             // Messages can contain themselves.
             self.by_name.insert(name.to_owned(), Value::Null);
@@ -170,6 +174,7 @@ impl Schemas {
             Kind::Double | Kind::Float => json!({ "type": "number" }),
             _ => json!({ "type": "integer" }),
         };
+
         if field.is_list() {
             schema = json!({ "type": "array", "items": schema });
         }

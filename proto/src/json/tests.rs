@@ -62,6 +62,7 @@ fn requests_are_parsed_with_numbers_enums_and_lists() {
         }
     );
     assert!(read("").is_ok());
+
     for text in [
         "[]",
         "{",
@@ -81,6 +82,7 @@ fn every_method_without_a_request_stream_is_described() {
         paths.len() > 15 && !paths.contains_key("/dagmar.v1.BlobService/PutBlobs"),
         "{document:#}"
     );
+
     let list = &paths["/dagmar.v1.RunService/ListRuns"]["post"];
     assert!(
         list["description"]
@@ -89,6 +91,7 @@ fn every_method_without_a_request_stream_is_described() {
             .starts_with("Lists runs, live and ended"),
         "{list}"
     );
+
     let schemas = &document["components"]["schemas"];
     let run = &schemas["dagmar.v1.RunSummary"]["properties"];
     assert_eq!(run["submitTime"]["format"], "date-time");
@@ -100,12 +103,14 @@ fn every_method_without_a_request_stream_is_described() {
         schemas["dagmar.v1.RunStatus"]["enum"][3],
         "RUN_STATUS_FAILED"
     );
+
     // A map is an object, and its entries have no schema.
     assert!(
         schemas
             .to_string()
             .contains(r#""type":"object","additionalProperties":{"#)
     );
+
     for entry in POOL
         .as_ref()
         .unwrap()
@@ -118,6 +123,7 @@ fn every_method_without_a_request_stream_is_described() {
             entry.full_name()
         );
     }
+
     // Every reference resolves.
     let text = document.to_string();
     for part in text.split("#/components/schemas/").skip(1) {
@@ -154,6 +160,7 @@ async fn errors_are_json_with_an_http_status() {
         text.contains("ExplainRunRequest") && text.contains("E0002"),
         "{text}"
     );
+
     for path in [
         "/dagmar.v1.RunService/No",
         "/dagmar.v1.BlobService/PutBlobs",

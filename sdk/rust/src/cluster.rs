@@ -101,6 +101,7 @@ impl Pipeline {
         for warning in started.warnings.iter() {
             notices.info(warning);
         }
+
         cluster.wait(run, &notices)?;
         let has_succeeded = service.summary(run)?.status == RunStatus::Succeeded;
         cluster.read_run(run)?.into_result(has_succeeded)

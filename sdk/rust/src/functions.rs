@@ -85,6 +85,7 @@ fn call(function: &Function) -> Result<(), Failure> {
     if env::var_os("DAGMAR_LISTS").is_some() {
         parameters.extend(read("DAGMAR_LISTS")?);
     }
+
     let written = match function(Json::Object(parameters))? {
         Json::Object(written) => written,
         Json::Null => return Ok(()),
@@ -94,11 +95,13 @@ fn call(function: &Function) -> Result<(), Failure> {
             );
         }
     };
+
     let mut output = OpenOptions::new();
     let mut output = output
         .create(true)
         .append(true)
         .open(env::var("DAGMAR_OUTPUT")?)?;
+
     // Compact JSON contains no line breaks.
     written
         .iter()

@@ -76,6 +76,7 @@ impl Pipeline {
             // If the process exits without reading, its output has the reason.
             let _ = stdin.write_all(self.to_json().as_bytes());
         }
+
         let output = child.wait_with_output().map_err(Error::Program)?;
         let log: Json = serde_json::from_slice(&output.stdout).unwrap_or_default();
         if log["run_id"].is_null() {

@@ -148,6 +148,7 @@ impl Retention for StandaloneBackend {
                 references.tree(listing)?;
             }
         }
+
         // The log of a resumed run does not name its later snapshots.
         for (run, _) in live_directory::list(&self.project)? {
             let mut context = RunContext::default();
@@ -202,10 +203,12 @@ impl Retention for StandaloneBackend {
             return Ok(());
         };
         footprint.blobs.retain(|blob| store.contains(*blob));
+
         // A directory has no background thread for garbage collection.
         footprint
             .blobs
             .extend(store.older_than(SystemTime::now() - BLOB_RETENTION)?);
+
         // Failed attempts have stored files that no run log references.
         if let Some((start, end)) = footprint.period {
             let earlier: HashSet<Digest> = store

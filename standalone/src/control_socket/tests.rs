@@ -40,6 +40,7 @@ fn fixture() -> (Fixture, Client) {
     let Some(RunPresence::Owned(owner)) = presence_of(&project, live.run()).unwrap() else {
         panic!()
     };
+
     let client = owner.connect(live.run()).unwrap();
     (
         Fixture {
@@ -62,6 +63,7 @@ fn a_client_reads_everything_the_owner_has() {
         (run_log.record, run_log.graph),
         (dagmar_fixtures::record(), dagmar_fixtures::graph_bytes())
     );
+
     let entries: Vec<_> = run_log.entries.map(Result::unwrap).collect();
     assert_eq!(entries, dagmar_fixtures::entries());
     assert_eq!(
@@ -76,6 +78,7 @@ fn a_client_reads_everything_the_owner_has() {
         client.explain(run, Some("total")).unwrap(),
         fixture.runs.explain(run, Some("total")).unwrap()
     );
+
     let query = LogQuery {
         path: Some("extract".into()),
         ..LogQuery::default()
@@ -150,6 +153,7 @@ fn a_socket_is_reached_however_long_its_path_is() {
     let Some(RunPresence::Owned(owner)) = presence_of(&project, live.run()).unwrap() else {
         panic!()
     };
+
     owner
         .connect(live.run())
         .unwrap()

@@ -51,6 +51,7 @@ impl ExportedProcess {
         if is_for_archive {
             records.download_logs(store, &live.logs())?;
         }
+
         let (sender, foreign_steps) = unbounded();
         let share = ProcessShare {
             store: store.clone(),

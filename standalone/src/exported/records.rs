@@ -52,6 +52,7 @@ pub fn claim_name(store: &ExportStore, run: &RunId, plan: &str) -> Result<(), Er
         // Another plan may have claimed the name concurrently.
         plans = store.list(&prefix)?;
     }
+
     if plans.iter().all(|other| other == plan) {
         return Ok(());
     }

@@ -92,10 +92,12 @@ impl ExportedRun {
         if let Some(path) = step.filter(|path| graph.resolve_path(path).is_none()) {
             return Err(no_such_step(path));
         }
+
         claim_name(&store, &run, invocation.plan_hash)?;
         let deadline = start_time
             .zip(graph.time_limit)
             .map(|(start, limit)| start.plus(limit));
+
         // The other engine has done the waiting.
         for section in &mut graph.sections {
             section.map_kinds(|kind| {
@@ -106,6 +108,7 @@ impl ExportedRun {
                 }
             });
         }
+
         if step.is_some() {
             strip_limits(&mut graph);
         }
@@ -152,6 +155,7 @@ impl ExportedRun {
         if let Some(node) = records.take_result(path) {
             return Ok(node);
         }
+
         mark_step_started(&self.store, run, path)?;
         let signals = signals::listen();
         let record = self.replay(records, Some(path), |process| {
@@ -211,11 +215,13 @@ impl ExportedRun {
                     &Cancellation::automatic(&format!("{limit}{STOP_REASON}")),
                 )?;
             }
+
             let Replay::MissingRecord(step) = wait_for_end(&process, is_stopped)? else {
                 let completion = self.archive(&process, &records)?;
                 process.shut_down()?;
                 break completion;
             };
+
             process.shut_down()?;
             if has_started(&self.store, run, &step)? && !records.was_stopped(&step) {
                 records.mark_lost(&self.store, run, step)?;
@@ -318,6 +324,7 @@ impl ExportedRun {
         };
         let deadline = self.time_left().map_or_else(never, after);
         let mut is_stopped = false;
+
         // The request fails if the run has already ended.
         let cancel = || {
             new_request_id().map(|id| {
@@ -328,6 +335,7 @@ impl ExportedRun {
                     .is_ok()
             })
         };
+
         loop {
             select! {
                 recv(process.changes) -> change => match change.map_err(|_| engine_stopped())? {
@@ -418,6 +426,7 @@ impl ExportedRun {
         run_log.record.submitted_at = records.started_at().unwrap_or(run_log.record.submitted_at);
         run_log.record.graph = Graph::hash(&self.submission.graph);
         run_log.graph = self.submission.graph.clone();
+
         // Sinks need them. A failure is reported as their error, not the run's.
         let _ = records.download_listings(&self.store);
         if run_log.record.context.catalog_address().is_some() {
@@ -489,6 +498,7 @@ fn strip_limits(graph: &mut Graph) {
             *max_parallel = None;
         }
     }
+
     for task in &mut graph.tasks {
         (task.placement, task.resources) = Default::default();
         task.mutex = None;

@@ -54,6 +54,7 @@ fn a_name_is_claimed_by_one_process_and_freed_by_its_death() {
     let run = RunId::new("r");
     let (mut owner, has_claimed) = spawn_claimant(&project);
     assert!(has_claimed);
+
     let Some(RunPresence::Owned(recorded)) = presence_of(&project, &run).unwrap() else {
         panic!("not owned")
     };
@@ -86,6 +87,7 @@ fn a_name_is_claimed_by_one_process_and_freed_by_its_death() {
         presence_of(&project, &run),
         Ok(Some(RunPresence::Owned(_)))
     ));
+
     live.remove().unwrap();
     assert_eq!(presence_of(&project, &run), Ok(None));
     assert_eq!(list(&project), Ok(Vec::new()));
@@ -111,6 +113,7 @@ fn a_run_that_never_started_is_removed() {
     drop(LiveRun::claim(&project, &run).unwrap());
     assert_eq!(presence_of(&project, &run), Ok(None));
     assert_eq!(list(&project), Ok(Vec::new()));
+
     remove_stale(&project).unwrap();
     assert!(!project.live().join("r").exists());
 
@@ -150,10 +153,12 @@ fn interrupted_removals_are_finished() {
         fs::create_dir(dir).unwrap();
         fs::write(dir.join("lock"), "").unwrap();
     }
+
     let lock = File::open(held.join("lock")).unwrap();
     lock.lock().unwrap();
     remove_stale(&project).unwrap();
     assert_eq!([&stale, &held].map(|dir| dir.exists()), [false, true]);
+
     drop(lock);
     // A process that another test forks at this moment holds the lock until it execs.
     let is_removed = (0..1_000).any(|_| {

@@ -76,6 +76,7 @@ fn read() -> Result<Option<Vec<String>>, Error> {
         return Ok(None);
     };
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+
     // A missing crontab is reported as an error. After any other error, writing could destroy
     // existing entries.
     let is_missing = stderr.is_empty() || stderr.to_lowercase().contains("no crontab");
@@ -133,6 +134,7 @@ mod tests {
             };
             line("etl-3f9c1e", &schedule, Path::new("/opt/a b/100%/dagmar"))
         };
+
         let expected = r"0 6 * * 1-5 '/opt/a b/100\%/dagmar' schedule start etl-3f9c1e";
         assert_eq!(line(None), expected);
         for line in [line(None), line(Some("Europe/Oslo"))] {

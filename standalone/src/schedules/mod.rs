@@ -78,6 +78,7 @@ pub fn schedule_of(
         ("on.success", !triggers.success.is_empty()),
         ("on.objects", triggers.objects.is_some()),
     ];
+
     // A partition must not start before all of its conditions hold.
     let is_needed = settings.partition.is_some() || triggers.schedule.is_none();
     if let Some((key, _)) = others.iter().find(|(_, is_used)| *is_used && is_needed) {
@@ -87,6 +88,7 @@ pub fn schedule_of(
                 .with_help("dagmar deploy FILE    activates all triggers on it"),
         );
     }
+
     let Some(trigger) = &triggers.schedule else {
         return Ok(None);
     };
@@ -97,12 +99,14 @@ pub fn schedule_of(
                 .iter()
                 .all(|(name, _)| **name != *parameter.name)
     };
+
     if let Some(Parameter { name, .. }) = graph.parameters.iter().find(is_missing) {
         return Err(
             Error::new(Code::Usage, format!("missing value for parameter {name}"))
                 .with_help(format!("dagmar schedule install FILE -p {name}=…")),
         );
     }
+
     let limits = [
         ("catch_up", trigger.catch_up.is_some()),
         ("max_runs", settings.max_runs.is_some()),
@@ -203,6 +207,7 @@ pub fn remove(directory: &Path, name_or_path: &Path) -> Result<String, Error> {
             return Ok(name);
         }
     }
+
     Err(Error::new(
         Code::NotFound,
         format!("{query} has no schedule on this machine"),

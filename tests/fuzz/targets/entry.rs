@@ -24,9 +24,11 @@ pub fn check(bytes: &[u8]) {
     let Ok(batch) = decode_batch(&seal(EnvelopeKind::Batch, 1, bytes)) else {
         return;
     };
+
     let mut encoded = Vec::new();
     encode_batch(&batch, &mut encoded);
     assert_eq!(decode_batch(&encoded).as_ref(), Ok(&batch));
+
     let mut state = State::restore([super::snapshot::GOLDEN_SNAPSHOT]).expect("it is valid");
     let index = LogIndex(state.last_applied().0 + 1);
     let mut applied = ApplyOutput::default();

@@ -24,6 +24,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     for argument in ["/bin/echo", "", "two words"].iter() {
         assert!(argv.push(argument.as_bytes()));
     }
+
     let spawn = Spawn {
         fence: 7,
         environment: 3,
@@ -126,6 +127,7 @@ pub fn check(bytes: &[u8]) {
     {
         return;
     }
+
     let mut frames = FrameReader::default();
     let mut consumed = 0;
     loop {
@@ -140,6 +142,7 @@ pub fn check(bytes: &[u8]) {
             consumed += frame.len();
             check_body(body);
         }
+
         if !matches!(read, Ok(1..)) {
             break;
         }
@@ -155,6 +158,7 @@ fn check_body(body: &[u8]) {
         batch.push(&request);
         assert_eq!(batch.bytes()[LENGTH_BYTES + 1..], body[1..], "{request:?}");
     }
+
     if let Ok(event) = Event::decode(body) {
         let mut batch = EventBatch::default();
         batch.push(&event);

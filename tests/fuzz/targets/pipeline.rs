@@ -44,6 +44,7 @@ pub fn check(bytes: &[u8]) {
         diagnostics.iter().count() <= dagmar_compiler::DIAGNOSTICS_MAX + 1,
         "too many diagnostics"
     );
+
     let Some(graph) = compiled.graph else {
         return assert!(diagnostics.has_errors(), "neither a graph nor an error");
     };

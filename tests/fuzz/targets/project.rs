@@ -62,6 +62,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             },
         )
     };
+
     let pack = Pack {
         blob: Digest::of(b"a text"),
         size: 6,
@@ -96,6 +97,7 @@ pub fn check(bytes: &[u8]) {
     let Ok(tree) = Tree::load_root(&store, root) else {
         return;
     };
+
     for Entry { path, kind } in tree.entries() {
         assert!(
             path.components()

@@ -33,10 +33,12 @@ pub fn check(bytes: &[u8]) {
         ends.push(sealed.len());
         rest = tail;
     }
+
     let Ok(replayed) = Leftovers::replay(&sealed, BOOT) else {
         return;
     };
     assert!(replayed.open.len() < ends.len());
+
     for end in ends.windows(2).rev().take(4) {
         let before = Leftovers::replay(&sealed[..end[0]], BOOT).expect("a prefix is readable");
         for cut in end[0]..end[1] {

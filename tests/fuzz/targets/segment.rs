@@ -31,6 +31,7 @@ pub fn check(bytes: &[u8]) {
     let Ok(entries) = read(&seal(EnvelopeKind::Segment, 1, bytes)) else {
         return;
     };
+
     let mut writer = SegmentWriter::default();
     for entry in &entries {
         assert_eq!(writer.push(entry), None, "one segment is rewritten as two");
@@ -39,12 +40,14 @@ pub fn check(bytes: &[u8]) {
         .finish()
         .map_or(Ok(Vec::new()), |(_, bytes)| read(&bytes));
     assert_eq!(decoded.as_ref(), Ok(&entries));
+
     for entry in entries {
         let inner = if let RunLogEntry::Repeated(alike) = &entry {
             alike.nodes.len() + 1
         } else {
             1
         };
+
         let mut count = 0;
         let spread = unfold(entry, &mut |_| {
             count += 1;

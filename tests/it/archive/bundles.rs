@@ -25,12 +25,14 @@ fn an_imported_run_can_be_continued() {
         "{}",
         exported.err
     );
+
     let refused = other.dagmar(&["import", "r.tar", "--on", "127.0.0.1:1"]);
     assert_eq!(refused.code, Some(2), "{refused:?}");
     assert!(
         refused.err.contains("cannot import into 127.0.0.1:1"),
         "{refused:?}"
     );
+
     for round in ["once", "twice"] {
         let imported = other.dagmar(&["import", "r.tar"]);
         assert_eq!(
@@ -41,6 +43,7 @@ fn an_imported_run_can_be_continued() {
         );
         assert_eq!(other.dagmar(&["ls", "-q"]).out, "r\n", "{round}");
     }
+
     assert_eq!(other.dagmar(&["logs", "r/load"]).out, "said\n");
     other.write("ok", "");
     let rerun = other.dagmar(&["retry", "r", "pipeline.yaml"]);
@@ -77,6 +80,7 @@ fn a_bundle_is_shown_without_an_import() {
     let project = TestProject::with(STEPS);
     let other = TestProject::new();
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     let file = other.path("r.tar").display().to_string();
     assert_eq!(project.dagmar(&["export", "r", "-o", &file]).code, Some(0));
     let shown = other.dagmar(&["show", "r.tar"]).out;
@@ -123,6 +127,7 @@ steps:
     let project = TestProject::with(&steps);
     let other = TestProject::with(&steps);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     let bare = other.path("bare.tar");
     let full = other.path("full.tar");
     let bare = bare.display().to_string();
@@ -134,9 +139,11 @@ steps:
         Some(0)
     );
     assert_eq!(other.dagmar(&["import", &bare]).code, Some(0));
+
     other.write("ok", "");
     let refused = other.dagmar(&["retry", "r", "pipeline.yaml"]);
     assert_eq!(refused.code, Some(1), "{refused:?}");
+
     for expected in [
         "words of count",
         "out.txt of load",
@@ -145,6 +152,7 @@ steps:
     ] {
         assert!(refused.err.contains(expected), "{expected}: {refused:?}");
     }
+
     let plan = other.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
     for name in ["words", "out.txt"] {
         assert!(
@@ -153,6 +161,7 @@ steps:
             "{plan:?}"
         );
     }
+
     assert_eq!(
         project
             .dagmar(&["run", "--isolated", "--run-id", "copied"])
@@ -166,6 +175,7 @@ steps:
         Some(0)
     );
     assert_eq!(other.dagmar(&["import", &bare]).code, Some(0));
+
     let refused = other.dagmar(&["reproduce", "copied"]);
     assert!(
         refused.err.contains("the code snapshot of copied"),
@@ -193,6 +203,7 @@ fn a_bundle_includes_the_project_files() {
         .output();
     assert_eq!(failed.expect("it starts").status.code(), Some(1));
     assert_eq!(project.dagmar(&["run", "--run-id", "good"]).code, Some(0));
+
     let other = TestProject::new();
     let transfer = |run: &str| {
         let file = other.path("r.tar").display().to_string();
@@ -210,6 +221,7 @@ fn a_bundle_includes_the_project_files() {
         );
         exported.err
     };
+
     assert_eq!(transfer("r"), "");
     let rerun = other.dagmar(&["retry", "r"]);
     assert_eq!(rerun.code, Some(0), "{rerun:?}");
@@ -219,6 +231,7 @@ fn a_bundle_includes_the_project_files() {
     );
     assert_eq!(other.dagmar(&["logs", "r/a:2"]).out, "said by the job\n");
     assert_eq!(transfer("good"), "");
+
     let same = other.dagmar(&["reproduce", "good"]);
     assert_eq!(same.code, Some(0), "{same:?}");
     assert_eq!(other.dagmar(&["rm", "good"]).code, Some(0));

@@ -65,10 +65,12 @@ fn check_records(project: &TestProject, dagmar: Dagmar<'_>) {
         ["put out/a.txt", "put out/b.txt", "put out/own"]
     );
     assert_eq!(listed(&run_log, "read"), ["get out/a.txt", "get out/b.txt"]);
+
     let hash = &run_log["steps"]["make"]["data_catalog"][2]["data_hash"];
     assert_eq!(*hash, Digest::of(b"OTHER\n").to_string());
     let shown = dagmar(&["show", "two"]).out;
     assert!(shown.contains("out/ (3 files, "), "{shown}");
+
     let diff = dagmar(&["diff", "one", "two"]).out;
     assert!(diff.contains("file out/own"), "{diff}");
 
@@ -101,12 +103,14 @@ fn an_export_leaves_out_files_that_only_share_a_pack() {
     for project in [&project, &other].iter() {
         project.write(".gitignore", "out\n");
     }
+
     assert_exit(
         project.dagmar(&["run", "--run-id", "one", "-p", "text=canary"]),
         1,
         &[],
     );
     assert_exit(project.dagmar(&["run", "--run-id", "r"]), 1, &[]);
+
     let file = other.path("r.tar").display().to_string();
     assert_exit(project.dagmar(&["export", "r", "-o", &file]), 0, &[]);
     let bundle = std::fs::read(&file).unwrap();
@@ -169,6 +173,7 @@ fn a_retry_restores_a_directory_unless_a_file_in_it_was_edited() {
     project.write("ok", "");
     project.remove("out/a.txt");
     project.write("out/own", "mine");
+
     // An edit within a few milliseconds would count as the work of a step.
     let later = SystemTime::now() + Duration::from_secs(60);
     File::open(project.path("out/own"))
@@ -177,6 +182,7 @@ fn a_retry_restores_a_directory_unless_a_file_in_it_was_edited() {
     let retry = || project.dagmar(&["retry", "r", "--keep-successful"]);
     assert_exit(retry(), 2, &["out/own has local changes"]);
     assert_eq!(project.read("out/own"), "mine");
+
     // The catalog has this content, but only inside a pack.
     project.write("out/own", &project.read("out/b.txt"));
     assert_exit(retry(), 0, &[]);
@@ -201,9 +207,11 @@ steps:
         0,
         &[],
     );
+
     let entries = &project.run_log("r").unwrap()["steps"]["read"]["data_catalog"];
     assert_eq!(entries[1]["name"], "out/z/x");
     assert_eq!(entries[1]["data_hash"], Digest::of(b"2\n").to_string());
+
     let step = [
         "run",
         "--isolated",

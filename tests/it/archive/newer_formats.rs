@@ -36,6 +36,7 @@ fn check(project: &TestProject, file: &str, kind: EnvelopeKind, commands: &[&[&s
         fs::remove_file(&path).expect("it can be removed");
         fs::write(&path, bytes).expect("it can be written");
     };
+
     replace(&newer);
     for arguments in commands {
         let output = project.dagmar(arguments);
@@ -53,6 +54,7 @@ fn check(project: &TestProject, file: &str, kind: EnvelopeKind, commands: &[&[&s
             "it is touched: {context}"
         );
     }
+
     let ls = project.dagmar(&["ls"]);
     assert!(ls.code == Some(0) && ls.out.contains("other  "), "{ls:?}");
     replace(&before);
@@ -65,6 +67,7 @@ fn a_newer_archive_is_reported_and_unchanged() {
     for run in ["other", "r"] {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
+
     let expected = project.dagmar(&["show", "r", "-o", "json"]).out;
     let dir = ".dagmar/runs/r/0";
     let show: &[&str] = &["show", "r", "-o", "json"];
@@ -80,6 +83,7 @@ fn a_newer_archive_is_reported_and_unchanged() {
         EnvelopeKind::Graph,
         &[show],
     );
+
     // Segments are named by their digest, so a newer segment needs a newer manifest.
     for log in project.list(&format!("{dir}/logs")) {
         check(

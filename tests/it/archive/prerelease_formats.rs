@@ -38,6 +38,7 @@ fn check(project: &TestProject, path: &str, commands: &[&[&str]]) {
         fs::remove_file(&file).unwrap();
         fs::write(&file, bytes).unwrap();
     }
+
     let before = contents(&path);
     for arguments in commands {
         let output = project.dagmar(arguments);
@@ -72,6 +73,7 @@ fn archives_bundles_and_compiled_graphs_are_refused() {
     ] {
         assert_eq!(project.dagmar(arguments).code, Some(0), "{arguments:?}");
     }
+
     check(&other, &bundle, &[&["import", &bundle]]);
     check(&project, "one.graph", &[&["run", "one.graph"]]);
     check(
@@ -117,6 +119,7 @@ fn backups_and_their_store_are_refused() {
         project.dagmar(&["coordinator", "--data", "c", "init"]).code,
         Some(0)
     );
+
     let restore = |from| ["coordinator", "--data", "c", "restore", from];
     let serve = [
         "coordinator",

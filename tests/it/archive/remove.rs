@@ -36,10 +36,12 @@ fn removing_a_run_deletes_its_data_and_keeps_shared_files() {
         let output = project.dagmar(&["run", "--run-id", run, "-p", &format!("text={text}")]);
         assert_eq!(output.code, Some(0), "{output:?}");
     }
+
     assert_eq!(
         project.dagmar(&["rm", "--keep", "1", "--dry-run"]).out,
         "one\n"
     );
+
     let removed = project.dagmar(&["rm", "one"]);
     assert_eq!(
         (removed.code, removed.out.as_str()),
@@ -52,6 +54,7 @@ fn removing_a_run_deletes_its_data_and_keeps_shared_files() {
         4,
         "the files of the other run stay"
     );
+
     let removed = project.dagmar(&["rm", "--pipeline", "pipeline"]);
     assert_eq!(
         removed.out, "removed 1 run and 4 files\n",
@@ -59,6 +62,7 @@ fn removing_a_run_deletes_its_data_and_keeps_shared_files() {
         removed.err
     );
     assert_eq!(project.list(".dagmar/catalog"), Vec::<String>::new());
+
     let refused = project.dagmar(&["rm"]);
     assert!(
         refused.code == Some(2) && refused.err.contains("--before 30d"),
@@ -87,11 +91,13 @@ fn a_removed_run_leaves_nothing_of_any_of_its_generations() {
     project.write("note", "note of PERSON-BERTA");
     let output = project.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"]);
     assert_eq!(output.code, Some(1), "{output:?}");
+
     project.write("note", "another note");
     assert_eq!(project.dagmar(&["retry", "one"]).code, Some(1));
     project.write("good", "");
     let retried = project.dagmar(&["retry", "one", "-p", "who=nobody"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
+
     let other = project.dagmar(&["run", "--run-id", "two"]);
     assert_eq!(other.code, Some(0), "{other:?}");
     let removed = project.dagmar(&["rm", "one"]);
@@ -101,6 +107,7 @@ fn a_removed_run_leaves_nothing_of_any_of_its_generations() {
         "{removed:?}"
     );
     assert_not_stored(&project.path(".dagmar"), &["PERSON", "ANNA", "BERTA"]);
+
     let reproduced = project.dagmar(&["reproduce", "two"]);
     assert_eq!(
         reproduced.code,
@@ -117,6 +124,7 @@ fn the_newest_runs_that_fit_in_a_size_are_kept() {
             assert_eq!(dagmar(&["run", "--run-id", run]).code, Some(0));
         }
         assert_eq!(dagmar(&["rm", "--keep-size", "1MB", "--dry-run"]).out, "");
+
         let refused = dagmar(&["rm", "--keep-size", "50kB"]);
         assert!(
             refused.code == Some(2) && refused.err.contains("--keep 1"),
@@ -128,9 +136,11 @@ fn the_newest_runs_that_fit_in_a_size_are_kept() {
         );
         assert_eq!(dagmar(&["ls", "-q"]).out, "three\ntwo\n");
     };
+
     let project = unrecorded_project(steps);
     check(&|arguments| project.dagmar(arguments));
     assert_eq!(project.list(".dagmar/catalog").len(), 4);
+
     let cluster = Cluster::with(steps);
     check(&|arguments| cluster.dagmar(arguments));
 }
@@ -146,6 +156,7 @@ fn unreferenced_files_are_deleted_after_a_grace_period() {
             .dagmar(&[&["catalog", "gc"], arguments].concat())
             .out
     };
+
     assert_eq!(gc(&[]), "removed 0 files, 0 bytes\n");
     let days = project.dagmar(&["catalog", "gc", "--older-than", "8"]);
     assert!(
@@ -156,6 +167,7 @@ fn unreferenced_files_are_deleted_after_a_grace_period() {
         gc(&["--older-than", "0s", "--dry-run"]),
         "would remove 1 file, 28 bytes\n"
     );
+
     make_old(&orphan);
     assert_eq!(gc(&[]), "removed 1 file, 28 bytes\n");
     assert_eq!(
@@ -179,6 +191,7 @@ steps:
             Some(1)
         );
     }
+
     assert_eq!(project.dagmar(&["rm", "other"]).code, Some(0));
     let output = project.dagmar(&["catalog", "gc", "--older-than", "0s"]);
     assert_eq!(output.code, Some(0), "{output:?}");
@@ -201,6 +214,7 @@ steps:
     );
     project.write("go", "");
     assert_eq!(project.dagmar(&["run", "--run-id", "done"]).code, Some(0));
+
     project.remove("go");
     project.remove("ran");
     let owner = project.start(&["run", "--run-id", "live"]);
@@ -213,6 +227,7 @@ steps:
         project.dagmar(&["rm", "done"]).out,
         "removed 1 run and 0 files\n"
     );
+
     project.write("go", "");
     assert_eq!(owner.wait().code, Some(0));
 }
@@ -228,12 +243,14 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
             format!("said {text}\n")
         );
     }
+
     let removed = cluster.dagmar(&["rm", "one"]);
     assert_eq!(
         (removed.code, removed.out.as_str()),
         (Some(0), "removed 1 run and 1 file\n")
     );
     assert_eq!(cluster.dagmar(&["ls", "-q"]).out, "two\n");
+
     wait_until("its entries have left the log", || {
         let log =
             fs::read(cluster.project.path("c/log/log.redb")).expect("a coordinator has a log");
@@ -241,11 +258,13 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
         (!log.windows(canary.len()).any(|part| part == canary)).then_some(())
     });
     assert_not_stored(&cluster.project.path("c"), &["first canary"]);
+
     let worker_has = |text: &str| contains_text(&cluster.project.path("w"), text.as_bytes());
     assert!(
         worker_has("second canary"),
         "output and files of the other run"
     );
+
     wait_until("the worker has deleted it", || {
         (!worker_has("first canary")).then_some(())
     });
@@ -255,13 +274,16 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
         cluster.dagmar(&["logs", "two/write"]).out,
         "said second canary\n"
     );
+
     let output = cluster.dagmar(&["rm", "one"]);
     assert_eq!(output.code, Some(7), "{output:?}");
     Cluster::kill(&mut cluster.worker);
     assert_eq!(cluster.dagmar(&["rm", "two"]).code, Some(0));
+
     let worker_has =
         |project: &TestProject, text: &str| contains_text(&project.path("w"), text.as_bytes());
     assert!(worker_has(&cluster.project, "second canary"), "it was away");
+
     cluster.start_worker();
     wait_until("the restarted worker deletes it", || {
         (!worker_has(&cluster.project, "second canary")).then_some(())
@@ -288,6 +310,7 @@ steps:
         cluster.dagmar(&["logs", "one/a"], &on).out,
         "said PERSON-ANNA\n"
     );
+
     wait_until("the store has the output", || {
         cluster
             .project
@@ -305,12 +328,14 @@ steps:
             .dagmar(&["catalog", "gc", "--older-than", grace], &on)
             .out
     };
+
     assert_eq!(
         gc("1h"),
         "removed 0 files, 0 bytes\n",
         "a client may just have asked for it"
     );
     assert_eq!(gc("0s"), "removed 1 file, 0 bytes\n");
+
     // A real backup has this short run only by chance.
     fs::create_dir_all(cluster.project.path("d/store/backups")).expect("the directory is writable");
     cluster
@@ -318,6 +343,7 @@ steps:
         .write("d/store/backups/00000000000000000001-1-1", "PERSON-ANNA");
     let removed = cluster.dagmar(&["rm", "one"], &on);
     assert_eq!(removed.code, Some(0), "{removed:?}");
+
     let all = cluster.project.path("d");
     wait_until("no coordinator, no worker and no store has it", || {
         (!contains_text(&all, b"PERSON-ANNA")).then_some(())
@@ -334,11 +360,13 @@ steps: {a: {command: 'mkdir -p ckpt; echo kept by $DAGMAR_RUN > ckpt/n; exit 1',
     for run in ["one", "two"] {
         assert_eq!(cluster.dagmar(&["run", "--run-id", run]).code, Some(1));
     }
+
     let has = |host: &str, text: &str| contains_text(&cluster.project.path(host), text.as_bytes());
     assert!(has("c", "kept by one") && has("w", "kept by one"));
     let removed = cluster.dagmar(&["rm", "one"]);
     assert_eq!(removed.code, Some(0), "{removed:?}");
     assert!(!has("c/blobs", "kept by one") && has("c/blobs", "kept by two"));
+
     wait_until("the worker has deleted it", || {
         (!has("w", "kept by one")).then_some(())
     });
@@ -370,10 +398,12 @@ fn neither_a_later_use_nor_a_pack_leaves_files_behind() {
             Some(0)
         );
     }
+
     assert!(contains_text(
         &cluster.project.path("c/blobs"),
         b"PERSON700"
     ));
+
     for run in ["many", "two", "one"] {
         assert_eq!(cluster.dagmar(&["rm", run]).code, Some(0));
     }
@@ -391,6 +421,7 @@ fn a_coordinator_removes_old_unreferenced_files() {
         before.len() >= 2,
         "files and project of the run: {before:?}"
     );
+
     let [old, recent] = ["a", "b"].map(|digit| blobs.join(digit.repeat(64)));
     for path in [&old, &recent] {
         fs::write(path, "of a run that never began").expect("the directory is writable");
@@ -402,14 +433,17 @@ fn a_coordinator_removes_old_unreferenced_files() {
     {
         make_old(&path);
     }
+
     cluster.start_coordinator();
     wait_until("the old file is gone", || (!old.exists()).then_some(()));
     assert!(recent.exists() && before.iter().all(|name| blobs.join(name).exists()));
+
     let gc = |arguments: &[&str]| {
         cluster
             .dagmar(&[&["catalog", "gc"], arguments].concat())
             .out
     };
+
     assert_eq!(gc(&["--older-than", "1h"]), "removed 0 files, 0 bytes\n");
     assert_eq!(
         gc(&["--older-than", "0s", "--dry-run"]),
@@ -427,6 +461,7 @@ fn a_coordinator_removes_old_unreferenced_files() {
             .code,
         Some(0)
     );
+
     let upload = File::create(&recent).expect("the directory is writable");
     upload
         .set_modified(SystemTime::now())
@@ -444,11 +479,13 @@ fn output_of_expired_runs_is_deleted_from_workers() {
     let mut cluster = Cluster::with(FILES);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/write"]).code, Some(0));
+
     // Only archived runs expire, and the second sweep comes an hour after the first.
     Endpoint::of(&cluster).wait_for("dagmar_archive_backlog_runs", 0.0);
     Cluster::kill(&mut cluster.coordinator);
     let segments = cluster.project.list("w/logs");
     assert_eq!(segments.len(), 1);
+
     make_old(&cluster.project.path("w/logs").join(&segments[0]));
     cluster.settings.keep_runs = Some("0s".to_owned());
     cluster.start_coordinator();

@@ -30,10 +30,12 @@ fn a_failed_local_run_continues_on_a_cluster() {
     let project = TestProject::with(STEPS);
     let cluster = Cluster::in_project(TestProject::new());
     let on = &*cluster.address;
+
     // No file of the project has what the first step wrote.
     project.write(".gitignore", "out.txt\n");
     project.write("Oslo", "");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     project.write("Bergen", "");
     let sent = project.dagmar(&["send", "r", on]);
     assert_eq!(sent.code, Some(1), "{sent:?}");
@@ -46,6 +48,7 @@ fn a_failed_local_run_continues_on_a_cluster() {
         "{}",
         sent.err
     );
+
     let logs = |step: &str| cluster.dagmar(&["logs", step]).out;
     assert_eq!(
         logs("r/each"),
@@ -53,6 +56,7 @@ fn a_failed_local_run_continues_on_a_cluster() {
         "the other item keeps its result"
     );
     assert_eq!(logs("r/tell"), "raw 7 20000\n");
+
     let shown = cluster.dagmar(&["show", "r/each[1].ask"]).out;
     assert!(
         shown.contains("exit 1"),
@@ -71,12 +75,14 @@ fn a_failed_local_run_continues_on_a_cluster() {
             "{round}"
         );
     }
+
     assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
     assert_eq!(
         project.dagmar(&["logs", "r/each[0].ask"]).out,
         "Oslo\n",
         "from before it was sent"
     );
+
     project.write("done", "");
     let ended = project.dagmar(&["retry", "r", "--keep-successful"]);
     assert_eq!(ended.code, Some(0), "{ended:?}");
@@ -88,6 +94,7 @@ fn a_failed_local_run_continues_on_a_cluster() {
         project.dagmar(&["logs", "r/tell"]).out,
         "raw 7 20000\nraw 7 20000\n"
     );
+
     let older = cluster.dagmar(&["show", "r"]).out;
     assert!(
         older.contains("✗ r failed") || older.contains("✗ failed"),
@@ -102,6 +109,7 @@ fn a_cluster_run_is_inspected_and_continued_elsewhere() {
     let project = TestProject::with(STEPS);
     let imported = project.dagmar(&["import", "r", "--on", &cluster.address]);
     assert_eq!((imported.code, &*imported.err), (Some(0), ""));
+
     let file = cluster.dagmar(&["export", "r"]);
     assert_eq!((file.code, &*file.out), (Some(0), "r.tar\n"), "{file:?}");
     let file = cluster.project.path("r.tar").display().to_string();
@@ -110,11 +118,13 @@ fn a_cluster_run_is_inspected_and_continued_elsewhere() {
         "r\n",
         "the same run"
     );
+
     drop(cluster);
     assert_eq!(
         project.dagmar(&["logs", "r/each[0]"]).out,
         "each[0].ask | Oslo\n"
     );
+
     for file in ["Oslo", "Bergen", "done"] {
         project.write(file, "");
     }
@@ -130,12 +140,14 @@ fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
     project.write("a.txt", "old");
     project.write("b.txt", "same");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     project.write("a.txt", "new");
     project.write("c.txt", "there");
     assert_eq!(
         project.dagmar(&["send", "r", &cluster.address]).code,
         Some(0)
     );
+
     let plan = project
         .dagmar(&[
             "run",
@@ -188,6 +200,7 @@ fn each_step_of_a_fixed_run_keeps_its_code_snapshot_across_transfers() {
         let diff = dagmar(&["diff", "r", "fresh"]);
         assert!(diff.out.contains("file w.sh"), "{diff:?}");
     };
+
     let laptop = TestProject::with(steps);
     let cluster = Cluster::with(steps);
     fix(&laptop, &|arguments| laptop.dagmar(arguments));
@@ -201,10 +214,12 @@ fn each_step_of_a_fixed_run_keeps_its_code_snapshot_across_transfers() {
             .code,
         Some(0)
     );
+
     let plan = project.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
     assert!(plan.out.contains("changed: w.sh"), "{plan:?}");
     let rerun = project.dagmar(&["reproduce", "r"]);
     assert_eq!(rerun.code, Some(0), "{rerun:?}");
+
     for (step, script) in [("r/a", "v=one"), ("r/b:1", "v=one"), ("r/b", "v=two")] {
         let shell = run_with_input(project.command(&["shell", step]), "cat w.sh\n");
         assert!(shell.out.contains(script), "{step}: {shell:?}");

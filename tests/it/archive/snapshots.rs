@@ -42,6 +42,7 @@ fn each_attempt_of_a_retried_run_has_the_code_that_it_ran() {
     project.write(".env", "TOKEN=canary");
     project.write("a.sh", "exit 1 # first");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     project.write("a.sh", "exit 0 # second");
     assert_success(project.dagmar(&["retry", "r"]));
     project.write("a.sh", "exit 0 # today");
@@ -120,6 +121,7 @@ fn a_bundle_has_large_files_while_they_are_unchanged() {
         "{shell:?}"
     );
     assert_success(other.dagmar(&["rm", "r"]));
+
     let blob = Digest::of(kept.as_bytes()).to_string();
     assert!(!other.list(".dagmar/catalog").contains(&blob));
 }
@@ -155,6 +157,7 @@ fn the_snapshot_of_a_local_attempt_is_sent_to_the_cluster() {
     let other = TestProject::new();
     project.write("a.sh", "exit 1 # local");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     project.write("a.sh", "exit 0 # sent");
     assert_success(project.dagmar(&["send", "r", &cluster.address]));
 
@@ -174,11 +177,13 @@ fn a_bundle_lacks_the_salt_even_if_a_step_has_read_it() {
     for run in ["first", "r"] {
         assert_success(project.dagmar(&["run", "--run-id", run]));
     }
+
     assert_exit(
         project.dagmar(&["export", "r"]),
         0,
         &["may contain credentials"],
     );
+
     let salt = fs::read(project.path(".dagmar/results/salt")).expect("a step was traced");
     assert!(!bundle_has(&project, salt));
 }
@@ -223,6 +228,7 @@ fn ignored_inputs_are_listed_and_limited_and_their_passwords_are_not_stored() {
         &["the project: local/raw", private],
     );
     assert!(bundle_has(&project, "ignored-content") && !bundle_has(&project, "canary"));
+
     let limited = project.dagmar(&["export", "r", "--max-input-size", "0"]);
     assert_exit(limited, 0, &["over the size limit: local/raw"]);
     assert!(!bundle_has(&project, "ignored-content"));

@@ -31,6 +31,7 @@ steps:
             &project.run().stderr,
             "3 cached, 0 ran\n         each[*].fit: 2 cached, 0 ran\n",
         );
+
         let table = project.dagmar(&["show", "r2"]).out;
         assert_eq!(table.matches(" cached ").count(), 3, "{table}");
         assert_contains(
@@ -116,6 +117,7 @@ steps:
         let run = project.run();
         assert!(run.log["steps"]["s"]["trace"].is_string(), "{}", run.log);
         assert_eq!(run.log["steps"]["s"]["outputs"], serde_json::json!({}));
+
         let trace = project.dagmar(&["show", "r1/s", "--trace"]).out;
         for line in [
             "read     in\n",
@@ -125,6 +127,7 @@ steps:
         ] {
             assert_contains(&trace, line);
         }
+
         assert_exit(
             project.dagmar(&["show", "r1/opted_out", "--trace"]),
             7,

@@ -53,6 +53,7 @@ fn a_step_runs_again_only_after_a_change() {
         "clean  runs: no earlier run has a result for this step\nshow   runs\n"
     );
     assert!(executes(&[]));
+
     project.remove("clean.txt");
     assert_eq!(plan(), "clean  keeps its result\nshow   runs\n");
     assert!(!executes(&[]));
@@ -66,6 +67,7 @@ fn a_step_runs_again_only_after_a_change() {
     project.write("raw.txt", "c\n");
     assert_eq!(plan(), "clean  runs: raw.txt changed\nshow   runs\n");
     assert!(executes(&[]) && executes(&["-p", "n=2"]));
+
     let why = project.dagmar(&["why", "--cache", "r4/clean"]).out;
     assert!(
         why.contains("r3/clean") && why.contains("parameter n changed"),
@@ -94,6 +96,7 @@ fn a_plan_follows_cache_hits_down_the_graph() {
         project.write("raw.txt", text);
         assert_eq!(project.dagmar(&["run"]).code, Some(0));
     }
+
     let plan = || project.dagmar(&["run", "--dry-run"]).out;
     project.write("raw.txt", "a\n");
     assert_eq!(
@@ -101,6 +104,7 @@ fn a_plan_follows_cache_hits_down_the_graph() {
         "clean  keeps its result\nshow   keeps its result\n",
         "those of the first"
     );
+
     project.write("raw.txt", "new\n");
     assert!(plan().contains("show   unknown: "), "{}", plan());
     project.write("raw.txt", "b\nc\n");
@@ -131,6 +135,7 @@ steps:
         assert_eq!(run.code, Some(0), "{}", run.err);
         project.run_log(name).expect("the run has a log")["parameters"]["token"].clone()
     };
+
     let first = tokens("r1", &[]);
     let longer = r#"all=["c", "a", "b"]"#;
     let plan = project.dagmar(&["run", "--dry-run"]).out;
@@ -138,11 +143,13 @@ steps:
         plan.contains("keeps its 2 results") && plan.contains("keeps its result"),
         "{plan}"
     );
+
     let plan = project.dagmar(&["run", "--dry-run", "-p", longer]).out;
     assert!(
         plan.contains("keeps 2 results, runs for 1 item") && plan.contains("unknown"),
         "{plan}"
     );
+
     let second = tokens("r2", &["-p", longer]);
     assert_eq!((&second[1], &second[2]), (&first[0], &first[1]));
     assert_ne!(second[0], first[0]);
@@ -170,6 +177,7 @@ steps:
     project.write("data/b", "2");
     assert_eq!(project.dagmar(&["run"]).code, Some(0));
     assert_eq!(plan().matches("keeps its").count(), 3, "{}", plan());
+
     project.write("data/c", "3");
     assert!(
         plan().contains("keeps 2 results, runs for 1 item"),
@@ -213,6 +221,7 @@ fn a_cluster_caches_results_and_detects_changes_on_workers() {
     ] {
         check_cluster(settings);
     }
+
     assert!(
         project.list("results").len() > 1,
         "other coordinators find them, too"
@@ -227,6 +236,7 @@ fn check_cluster(settings: ClusterSettings) {
         assert_eq!(run.code, Some(0), "{}", run.err);
         cluster.dagmar(&["logs", &format!("{name}/show")]).out
     };
+
     let first = run(&cluster, "r1", "b\na\n");
     assert!(first.starts_with("a\nb\nt") && run(&cluster, "r2", "c\n").starts_with("c\nt"));
     assert_eq!(run(&cluster, "r3", "b\na\n"), first);
@@ -236,6 +246,7 @@ fn check_cluster(settings: ClusterSettings) {
             .out
             .contains("cleaned\n")
     );
+
     let plan = cluster.dagmar(&["run", "--dry-run"]);
     assert!(
         plan.out
@@ -250,6 +261,7 @@ fn check_cluster(settings: ClusterSettings) {
         .push(("TZ".to_owned(), "CET".to_owned()));
     cluster.start_worker();
     assert_ne!(run(&cluster, "r4", "b\na\n"), first);
+
     let why = cluster.dagmar(&["why", "--cache", "r4/clean"]).out;
     assert!(why.contains("variable TZ changed"), "{why}");
 }
@@ -267,11 +279,13 @@ fn a_new_secret_is_a_change_and_a_file_with_it_is_never_stored() {
         assert!(run.as_ref().is_ok_and(|it| it.status.success()), "{run:?}");
         project.run_log(name).expect("the run has a log")["parameters"]["token"].clone()
     };
+
     let first = run("r1", "canary-one");
     assert_eq!(run("r2", "canary-one"), first);
     // A snapshot would store it as a file of the project.
     project.remove("out");
     assert_ne!(run("r3", "canary-two"), first);
+
     for blob in project.list(".dagmar/catalog") {
         let bytes = project.read_bytes(".dagmar/catalog", &blob);
         assert!(

@@ -23,6 +23,7 @@ fn an_edited_input_is_a_miss_and_stays() {
         let project = cached_project(SORT, catalog);
         let mut executes = executes(&project);
         assert!(executes(&[]) && !executes(&[]), "{catalog}");
+
         let raw = project.path("data/raw.csv");
         let modified = fs::metadata(&raw)
             .and_then(|it| it.modified())
@@ -93,12 +94,14 @@ fn an_edited_output_makes_the_step_run() {
     project.write("data/.gitignore", "*\n");
     let mut executes = executes(&project);
     assert!(executes(&[]));
+
     project.remove("data/a.csv");
     assert!(!executes(&[]) && project.read("data/a.csv") == "1\n");
     project.write("data/z.csv", "mine\n");
     let plan = project.dagmar(&["run", "--dry-run"]).out;
     assert!(plan.starts_with("s  unknown: "), "{plan}");
     assert!(executes(&[]));
+
     let why = project.dagmar(&["why", "--cache", "r3/s"]).out;
     assert!(
         why.contains("restoring data/z.csv would lose content"),

@@ -46,6 +46,7 @@ steps:
         "{}",
         first.stderr
     );
+
     for expected in ["default was not cached: ", "cache: {network: ignore}"] {
         assert!(first.stderr.contains(expected), "{}", first.stderr);
     }

@@ -43,6 +43,7 @@ fn editing_one_task_reruns_one_task() {
             let log = target.dagmar(&["show", name, "-o", "json"]).out;
             serde_json::from_str::<Json>(&log).unwrap()["parameters"].clone()
         };
+
         let first = run("r1", FLOW);
         let formatted = FLOW
             .replace('\'', "\"")
@@ -54,6 +55,7 @@ fn editing_one_task_reruns_one_task() {
             [edited["a"] == first["a"], edited["b"] == first["b"]],
             [true, false]
         );
+
         let why = target.dagmar(&["why", "--cache", "r3/fit"]).out;
         assert!(why.contains("source of fit in flow.py changed"), "{why}");
 
@@ -75,6 +77,7 @@ fn other_commands_agree_with_the_cache() {
         assert_eq!(output.code, Some(0), "{output:?}");
         output.out
     };
+
     let flow = FLOW.replace("os.urandom(8).hex()", "''");
     project.write("flow.py", &flow);
     succeed(&["run", "--run-id", "r1"]);

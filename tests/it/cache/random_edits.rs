@@ -125,6 +125,7 @@ impl Outcome {
                 .iter()
                 .all(|name| entry.file_name() != *name)
         };
+
         let files = WalkDir::new(&root)
             .min_depth(1)
             .into_iter()
@@ -195,6 +196,7 @@ fn a_cached_run_equals_a_fresh_one() {
                 project.edit(&edit);
                 history += &format!("{edit}\n");
             }
+
             let copy = uncached_copy(&project, &pipeline);
             let cached = project.run();
             let fresh = copy.run();
@@ -204,10 +206,12 @@ fn a_cached_run_equals_a_fresh_one() {
                 Outcome::of(&copy, &fresh),
                 "{history}"
             );
+
             lookups += cached.tasks().len();
             hits += cached.tasks().len() - cached.executed().len();
         }
     }
+
     assert!(
         hits * 4 > lookups,
         "only {hits} of {lookups} steps were cache hits"

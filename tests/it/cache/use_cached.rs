@@ -35,6 +35,7 @@ fn only_changed_steps_run_again() {
     project.write("raw.txt", "b\na\n");
     std::fs::create_dir(project.path("Oslo")).expect("it is new");
     assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(1));
+
     std::fs::create_dir(project.path("Bergen")).expect("it is new");
     let same = "load: keeps its result; each[*].ask: keeps 1 result, runs for 1 item: failed before; \
                 tell: keeps its result";
@@ -53,6 +54,7 @@ fn only_changed_steps_run_again() {
         project.dagmar(&["logs", "r2"]).out,
         "each[1].ask | Bergen\n"
     );
+
     let why = project.dagmar(&["why", "--cache", "r2/load"]).out;
     assert_eq!(why, "r2/load  cache hit: reused the result of r1/load\n");
     assert_eq!(
@@ -69,6 +71,7 @@ fn only_changed_steps_run_again() {
         &STEPS.replace("echo $lines", "echo there are $lines"),
     );
     assert!(plan(&project, &[]).ends_with("tell: runs: command changed"));
+
     let third = project.dagmar(&["run", "--run-id", "r3", "--use-cached", "r2"]);
     assert_eq!(third.code, Some(0), "{}", third.err);
     assert_eq!(project.dagmar(&["logs", "r3"]).out, "tell | there are 2\n");
@@ -119,6 +122,7 @@ steps:
     project.write("script", "as it is now");
     project.write("go", "");
     assert_eq!(run.wait().code, Some(0));
+
     let output = plan(&project, &[]);
     assert!(output.contains("script changed"), "{output}");
 }
@@ -152,6 +156,7 @@ fn every_input_of_a_step_invalidates_its_result() {
     project.write("a.csv", "1");
     let run = project.dagmar(&["run", "--run-id", "r1"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
+
     let rerun_steps = || {
         let plan = plan(&project, &[]);
         let steps = plan
@@ -159,9 +164,11 @@ fn every_input_of_a_step_invalidates_its_result() {
             .filter(|step| !step.ends_with("keeps its result"));
         steps.map(str::to_owned).collect::<Vec<_>>()
     };
+
     assert_eq!(rerun_steps(), [""; 0]);
     project.write("lib.sh", "echo 2");
     assert_eq!(rerun_steps(), ["script: runs: lib.sh changed"]);
+
     project.write("lib.sh", "echo 1");
     project.write("a.csv", "2");
     let readers = [
@@ -201,6 +208,7 @@ fn a_file_to_which_all_runs_append_changes_no_step() {
     for run in ["r", "other"] {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(1));
     }
+
     project.write(
         "pipeline.yaml",
         &project
@@ -232,12 +240,14 @@ steps:
         project.dagmar(&["run", "--run-id", "r", "--isolated"]).code,
         Some(1)
     );
+
     project.write("s.txt", "2");
     project.write("f.sh", "true");
     assert_eq!(
         project.dagmar(&["retry", "r", "--keep-successful"]).code,
         Some(0)
     );
+
     // The retry has reused a result that was computed from the first file.
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
@@ -261,6 +271,7 @@ fn fixing_a_pipeline_error_reruns_one_step() {
             .code,
         Some(1)
     );
+
     project.write("pipeline.yaml", &TYPO.replace("ehco", "echo"));
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
@@ -276,6 +287,7 @@ fn fixing_a_pipeline_error_reruns_one_step() {
     );
     assert_eq!(project.read("ran"), "load\ntell\ntell\n");
     assert_eq!(project.dagmar(&["logs", "r/tell:2"]).out, "us-3\n");
+
     let record = project.run_log("r").expect("a run log");
     assert_eq!(
         record["steps"]["tell"]["attempts"].as_array().map(Vec::len),
@@ -288,6 +300,7 @@ fn fixing_a_pipeline_error_reruns_one_step() {
         "{}",
         refused.err
     );
+
     // A changed default, and a value that was passed explicitly to the first run.
     project.write(
         "pipeline.yaml",
@@ -301,6 +314,7 @@ fn fixing_a_pipeline_error_reruns_one_step() {
         ["0", "1", "2"],
         "each generation has an archive"
     );
+
     // A deleted step does not appear in the result.
     let alone = TYPO.replace("rows: 3", "rows: 4");
     project.write(
@@ -309,6 +323,7 @@ fn fixing_a_pipeline_error_reruns_one_step() {
     );
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
+
     let steps = project.run_log("r").expect("a run log")["steps"].clone();
     assert!(
         steps["load"].is_object() && steps["tell"].is_null(),
@@ -327,6 +342,7 @@ steps: {one: {command: 'echo n=$n; false'}}
         project.dagmar(&["run", "--run-id", "r", "-p", "n=1"]).code,
         Some(1)
     );
+
     let fixed = steps.replace("n: 1", "n: 9");
     for (attempt, steps) in [(2, fixed.clone()), (3, fixed.replace("false", "true"))] {
         project.write("pipeline.yaml", &steps);
@@ -351,6 +367,7 @@ fn the_environment_of_the_caller_counts_for_a_new_run_but_not_for_a_retry() {
             .expect("it runs");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
+
     dagmar("test", &["run", "--run-id", "r"]);
     let use_cached = ["run", "--dry-run", "--use-cached", "r"];
     for (stage, arguments, expected) in [
@@ -395,6 +412,7 @@ steps:
             .code,
         Some(1)
     );
+
     let steps = steps.replace("; false", "");
     project.write("pipeline.yaml", &steps);
     let plan = cluster.dagmar(&["run", "--dry-run", "-p", &dir_param, "--use-cached", "r"]);
@@ -403,6 +421,7 @@ steps:
         ["load  keeps its result", "tell  runs: command changed"],
         "{plan:?}"
     );
+
     let retried = cluster.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
     assert!(
@@ -410,6 +429,7 @@ steps:
         "{retried:?}"
     );
     assert_eq!(cluster.dagmar(&["logs", "r/tell:2"]).out, "one\n");
+
     let refused = cluster.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("r has succeeded"), "{refused:?}");
 
@@ -426,6 +446,7 @@ steps:
     let next = cluster.dagmar(&run);
     assert_eq!(next.code, Some(0), "{next:?}");
     assert!(next.err.contains("s  reusing 1 result from r"), "{next:?}");
+
     let detached = [
         "run",
         "-p",
@@ -439,6 +460,7 @@ steps:
     assert_eq!(cluster.dagmar(&detached).out, "t\n");
     assert_eq!(cluster.dagmar(&["wait", "t"]).code, Some(0));
     assert_eq!(project.read("ran"), "load\n");
+
     project.remove(&format!(
         "c/blobs/{}",
         dagmar_common::ids::Digest::of(b"one\n")
@@ -455,6 +477,7 @@ steps:
         (Some(0), "load\nload\n"),
         "{rerun:?}"
     );
+
     project.write("load.sh", "echo two > out.txt");
     let plan = cluster.dagmar(&["run", "--dry-run", "-p", &dir_param, "--use-cached", "s"]);
     assert!(plan.out.starts_with("changed: load.sh\n"), "{plan:?}");

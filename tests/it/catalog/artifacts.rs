@@ -22,6 +22,7 @@ fn artifacts_pass_between_steps_on_a_cluster() {
         !cluster.project.path("data").exists(),
         "steps write into workspaces alone"
     );
+
     wait_until("no workspace is left", || {
         cluster
             .project
@@ -90,6 +91,7 @@ steps:
             "{output:?}"
         );
     }
+
     let shown = project.dagmar(&["show", "r"]);
     assert!(
         shown.out.contains("make  kept (6 bytes)  gone (12 bytes)"),
@@ -175,6 +177,7 @@ steps:
 ",
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "first"]).code, Some(0));
+
     for (run, flags) in [("here", &[][..]), ("apart", &["--isolated"])] {
         project.write("out/a", "a mon\n");
         let run = [&["run", "--run-id", run, "-p", "day=tue"], flags].concat();

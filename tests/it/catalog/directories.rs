@@ -124,11 +124,13 @@ fn thousands_of_files_make_few_blobs_and_a_change_stores_only_that_file() {
         Some(0)
     );
     assert_eq!(project.dagmar(&["logs", "first/check"]).out, "300000\n");
+
     let first = blobs(&project);
     assert!(first.len() < 20, "{first:?}");
     let edited = project.dagmar(&["run", "--isolated", "-p", "edit=echo > xabcd"]);
     assert_eq!(edited.code, Some(0), "{edited:?}");
     assert_eq!(project.dagmar(&["logs", "@latest/check"]).out, "299901\n");
+
     let added = blobs(&project)
         .into_iter()
         .filter(|blob| !first.contains(blob));
@@ -202,6 +204,7 @@ fn the_next_local_run_updates_only_the_changed_files_of_an_input() {
         assert_eq!(output.code, Some(0), "{output:?}");
         project.dagmar(&["logs", "@latest/a"]).out
     };
+
     let first = run();
     project.write("raw/small", "second\n");
     fs::remove_dir_all(project.path("raw/old")).unwrap();
@@ -215,6 +218,7 @@ fn the_next_local_run_updates_only_the_changed_files_of_an_input() {
             .replace("first", "second")
             .replace("old\n", "")
     );
+
     // A spare that was modified is not used.
     let spare = &project.list(".dagmar/spare-inputs")[0];
     let small = format!(".dagmar/spare-inputs/{spare}/raw/small");
@@ -282,6 +286,7 @@ steps:
     for number in (0..1_500) {
         project.write(&format!("raw/{number}"), "");
     }
+
     let output = project.dagmar(&["run"]);
     assert!(
         output.code == Some(1) && output.err.contains("too long for a"),

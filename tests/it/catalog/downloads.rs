@@ -55,6 +55,7 @@ fn artifacts_are_listed_and_printed() {
             let describe = |row: &Json| format!("{} {}", row["path"], row["size"]).replace('"', "");
             rows.iter().map(describe).collect::<Vec<_>>()
         };
+
         assert_eq!(list(&["r"]), ["out 20", "report.txt 3"]);
         assert_eq!(list(&["r/patch", "-r"]), ["out/sub/b.txt 3"]);
         assert_eq!(
@@ -66,6 +67,7 @@ fn artifacts_are_listed_and_printed() {
         assert_eq!(catalog(target, &["cat", "r", "out/sub/b.txt"]), "new");
         assert_eq!(catalog(target, &["cat", "r/make", "out/sub/b.txt"]), "old");
         assert_eq!(catalog(target, &["cat", "r", "out/sub/link"]), "0123456789");
+
         let misspelt = target.dagmar(&["catalog", "cat", "r", "out/a.tx"]);
         assert!(
             misspelt.err.contains("did you mean `out/a.txt`?"),
@@ -92,6 +94,7 @@ fn a_download_restores_a_directory_and_keeps_local_changes() {
         let project = target.project;
         let get = ["get", "r", "out", "--to", "copy"];
         assert_eq!(catalog(target, &get), "downloaded 4 files, 20 bytes\n");
+
         let out = project.path("copy/out");
         assert_eq!(project.list("copy"), ["out"]);
         assert_eq!(project.read("copy/out/sub/b.txt"), "new");
@@ -104,6 +107,7 @@ fn a_download_restores_a_directory_and_keeps_local_changes() {
             Path::new("../a.txt")
         );
         assert!(out.join("empty").is_dir());
+
         let mode = fs::metadata(out.join("run.sh"))
             .expect("it exists")
             .permissions()
@@ -121,6 +125,7 @@ fn a_download_restores_a_directory_and_keeps_local_changes() {
         );
         assert_eq!(project.read("copy/out/sub/b.txt"), "mine");
         assert!(!out.join("a.txt").exists());
+
         let forced = catalog(target, &[&get[..], &["--force"]].concat());
         assert_eq!(forced, "downloaded 2 files, 13 bytes (2 up to date)\n");
 
@@ -141,11 +146,13 @@ fn lineage_looks_into_directories() {
                 .filter_map(|line| line.strip_suffix("  (not traced)"));
             headings.map(str::to_owned).collect::<Vec<_>>()
         };
+
         assert_eq!(steps(&["r:out/a.txt"]), ["r/make"]);
         assert_eq!(steps(&["--forward", "r:out/a.txt"]), ["r/patch"]);
         let unused = target.dagmar(&["catalog", "lineage", "--forward", "r:out/run.sh"]);
         assert!(!unused.out.contains("r/patch"), "{unused:?}");
         assert_eq!(steps(&["r:out/sub/b.txt"]), ["r/patch", "r/make"]);
+
         catalog(target, &["get", "r/make", "--to", "copy"]);
         assert_eq!(steps(&["copy/out"]), ["r/make"]);
         assert_eq!(steps(&["--forward", "copy/out"]), ["r/patch"]);
@@ -180,16 +187,19 @@ steps:
             catalog(target, &["cat", "r/each[0].fit", "model/w.bin"]),
             "first+"
         );
+
         let lineage = catalog(target, &["lineage", "raw/b"]);
         assert!(
             lineage.contains("\ninput of r\n  given  data data/b  "),
             "{lineage}"
         );
+
         let used = catalog(target, &["lineage", "--forward", "raw/b"]);
         assert!(
             used.contains("\nr/each[1].fit  ") && !used.contains("each[0]"),
             "{used}"
         );
+
         let model = catalog(target, &["lineage", "r:model/0/w.bin"]);
         assert!(
             model.contains("  read   data data/a  ") && !model.contains("data/b"),
@@ -207,6 +217,7 @@ fn a_file_is_downloaded_over_http() {
         project.dagmar(&["run", "--run-id", "r", on[0], on[1]]).code,
         Some(1)
     );
+
     let check = |address: &str, token: &str| {
         let send = |request: &str, header: &str, token: &str| {
             let mut stream = TcpStream::connect(address).expect("the server listens");
@@ -218,6 +229,7 @@ fn a_file_is_downloaded_over_http() {
             .expect("the server reads");
             std::io::read_to_string(stream).expect("a response")
         };
+
         let expect = |request: &str, header: &str, parts: &[&str], body: &str| {
             let response = send(request, header, token);
             assert!(
@@ -226,6 +238,7 @@ fn a_file_is_downloaded_over_http() {
             );
             assert!(response.ends_with(&format!("\r\n\r\n{body}")), "{response}");
         };
+
         let get = "GET /artifacts/r/out/a.txt";
         let tag = Digest::of(b"0123456789").to_string();
         let safe = [

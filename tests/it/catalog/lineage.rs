@@ -64,6 +64,7 @@ fn an_undeclared_file_is_followed_back_to_raw_inputs_and_code() {
         let found = lineage(target, &[&hash("2 2 rows\n")]);
         assert_eq!(steps(&found), ["two/report", "two/count", "two/clean"]);
         assert_eq!(found["other_producers"], json!(["one/report"]));
+
         let report = &found["steps"][0];
         let clean = &found["steps"][2];
         assert_eq!(input(report, "rows")["producers"], json!(["two/count"]));
@@ -87,6 +88,7 @@ fn a_file_is_followed_forward_to_every_result_in_all_runs() {
         run(target, "one", "b\na\n");
         let found = lineage(target, &["--forward", "raw.csv"]);
         assert_eq!(steps(&found), ["one/clean", "one/count", "one/report"]);
+
         let old = json!([{ "run_id": "old", "step": "clean", "sha256": hash("z\ny\nx\n") }]);
         assert_eq!(
             (&found["other_versions"], &found["truncated"]),

@@ -27,6 +27,7 @@ fn a_damaged_file_is_removed_from_a_shared_store_and_recreated() {
         1,
         &[],
     );
+
     let blob = Digest::of(b"plain\n").to_string();
     let object = format!("blobs/{}/{blob}", &blob[..2]);
     shared.write(&object, "plaiN\n");
@@ -37,6 +38,7 @@ fn a_damaged_file_is_removed_from_a_shared_store_and_recreated() {
             "{output:?}"
         );
     }
+
     let refused = cluster.dagmar(&["retry", "r"]);
     assert!(
         refused.err.contains("dagmar retry r --step a"),

@@ -158,6 +158,7 @@ def late():
     cluster.project.write("steps.py", &format!("{STEPS}{late}"));
     let run = cluster.dagmar(&["run", "--run-id", "r", "--detach"]);
     assert_eq!(run.code, Some(0), "{run:?}");
+
     wait_until("the step has started", || started.exists().then_some(()));
     Cluster::kill(&mut cluster.worker);
     std::fs::write(go, "").expect("the directory is writable");

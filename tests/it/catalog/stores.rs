@@ -17,6 +17,7 @@ fn artifacts_are_stored_in_a_shared_directory() {
     check_artifact_flow(&|arguments| cluster.dagmar(arguments));
     let files = shared.list("mounted/blobs");
     assert!(files.len() >= 2, "{files:?}");
+
     // After a reboot, the store's disk may not be mounted yet.
     Cluster::kill(&mut cluster.coordinator);
     std::fs::rename(shared.path("mounted"), shared.path("away")).expect("it exists");

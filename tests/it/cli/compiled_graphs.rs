@@ -17,11 +17,13 @@ fn a_compiled_graph_runs_without_its_pipeline_file() {
         (compiled.code, &*compiled.out),
         (Some(0), "greet.graph: 1 step\n")
     );
+
     let graph = std::fs::read(source.path("greet.graph")).expect("it is written");
     std::fs::write(destination.path("greet.graph"), &graph).expect("the directory is writable");
     let output = destination.dagmar(&["run", "greet.graph", "-p", "name=1.10", "--run-id", "r"]);
     assert_eq!(output.code, Some(0), "{}", output.err);
     assert_eq!(destination.dagmar(&["logs", "r/greet"]).out, "hello 1.10\n");
+
     let missing = destination.dagmar(&["run", "greet.graph"]);
     assert_eq!(missing.code, Some(2));
     assert!(
@@ -29,6 +31,7 @@ fn a_compiled_graph_runs_without_its_pipeline_file() {
         "{}",
         missing.err
     );
+
     std::fs::write(destination.path("greet.graph"), &graph[..40])
         .expect("the directory is writable");
     let torn = destination.dagmar(&["run", "greet.graph"]);
@@ -70,12 +73,14 @@ fn a_run_is_watched_from_another_terminal_until_it_ends() {
     project.write("go", "");
     let watched = watching.wait();
     assert_eq!(watched.code, Some(0), "{}", watched.err);
+
     let log: serde_json::Value = serde_json::from_str(&watched.out).expect("it is the run log");
     assert_eq!(
         (&log["run_id"], &log["status"]),
         (&"r".into(), &"SUCCESS".into())
     );
     assert_eq!(owner.wait().code, Some(0));
+
     // An ended run is reported immediately.
     let output = project.dagmar(&["wait", "r"]);
     assert!(output.out.contains("r done"), "{}", output.out);

@@ -30,11 +30,13 @@ fn a_pipeline_and_its_runs_are_drawn() {
         );
         output.out
     };
+
     let file = draw(&["graph", "pipeline.yaml"]);
     assert!(
         file.starts_with("flowchart LR\n  s0_0[\"load\"]\n"),
         "{file}"
     );
+
     let svg = draw(&["graph", "pipeline.yaml", "-o", "svg"]);
     assert!(
         svg.starts_with("<svg") && svg.contains("each[*].work &amp; rest"),
@@ -49,16 +51,19 @@ fn a_pipeline_and_its_runs_are_drawn() {
         svg.contains(&format!("each[*].work &amp; rest: {summary}")),
         "{svg}"
     );
+
     let timeline = draw(&["graph", "--timeline", "r"]);
     assert!(
         timeline.contains("<title>each: failed</title>"),
         "{timeline}"
     );
+
     let items = draw(&["graph", "--timeline", "r/each"]);
     assert!(
         items.contains("each[1]: 5") && items.contains("class=\"bar failed\""),
         "{items}"
     );
+
     let html = draw(&["graph", "--timeline", "r", "-o", "html"]);
     assert_eq!(html.matches("<svg").count(), 2, "{html}");
     assert!(
@@ -73,6 +78,7 @@ fn a_pipeline_and_its_runs_are_drawn() {
         html.contains("<title>each[1].work &amp; rest: failed</title>"),
         "{html}"
     );
+
     let missing = project.dagmar(&["graph", "--timeline", "r/no"]);
     assert_eq!(
         (missing.code, missing.out.as_str()),
@@ -101,6 +107,7 @@ fn a_pipeline_and_its_runs_are_drawn() {
         project.dagmar(&["run", "red.yaml", "--run-id", "red"]).code,
         Some(0)
     );
+
     let html = draw(&["graph", "red", "-o", "html"]);
     assert!(
         html.contains("a | red\n") && html.contains(">when failure()<"),
@@ -115,11 +122,13 @@ fn graph_prints_a_file_or_a_run_as_protobuf() {
         project.dagmar(&["run", "--run-id", "r", "-q"]).code,
         Some(1)
     );
+
     let message = |target: &str| {
         let mut graph = project.command(&["graph", target, "-o", "proto"]);
         let bytes = graph.output().expect("the program starts").stdout;
         dagmar_common::graph::decode(&bytes).expect("the message is whole")
     };
+
     let graph = message("r");
     assert_eq!(graph.tasks.len(), 2);
     assert_eq!(message("pipeline.yaml"), graph);
@@ -139,9 +148,11 @@ fn wait_reports_how_runs_ended() {
         late.err
     );
     assert!(late.err.contains("E0304"), "{}", late.err);
+
     let waiting = project.start(&["wait", "good", "bad"]);
     assert_eq!(project.dagmar(&["cancel", "bad"]).code, Some(0));
     assert_eq!(bad.wait().code, Some(3));
+
     project.write("go", "0");
     assert_eq!(good.wait().code, Some(0));
     let waited = waiting.wait();
@@ -171,11 +182,13 @@ fn bash_completes_runs_and_their_steps() {
             .code,
         Some(0)
     );
+
     let project = &cluster.project;
     assert_eq!(
         project.dagmar(&["run", "--run-id", "report-1"]).code,
         Some(1)
     );
+
     std::fs::create_dir(project.path("bin")).expect("the directory is writable");
     let program = env!("CARGO_BIN_EXE_test-dagmar");
     std::os::unix::fs::symlink(program, project.path("bin/dagmar")).expect("it is new");
@@ -197,6 +210,7 @@ fn bash_completes_runs_and_their_steps() {
         assert_eq!(err, "", "{words}");
         out.trim().to_owned()
     };
+
     assert_eq!(complete("dagmar show rep"), "report-1");
     assert_eq!(
         complete("dagmar logs report-1/"),
@@ -208,6 +222,7 @@ fn bash_completes_runs_and_their_steps() {
     );
     assert_eq!(complete("dagmar graph rep"), "report-1");
     assert_eq!(complete("dagmar graph pipe"), "pipeline.yaml");
+
     let on = cluster.address.replace(':', " : ");
     assert_eq!(
         complete(&format!("dagmar show --on {on} --token-file c/token rep")),
@@ -225,6 +240,7 @@ fn top_doctor_and_man_print_the_expected_output() {
         top.out.starts_with("0 runs in progress") && top.out.contains("✗ failed"),
         "{top:?}"
     );
+
     let doctor = project.dagmar(&["doctor"]);
     assert_eq!(doctor.code, Some(0), "{doctor:?}");
     assert!(
@@ -255,11 +271,13 @@ fn ls_filters_runs() {
             .code,
         Some(1)
     );
+
     let list = |filter: &[&str]| {
         let output = project.dagmar(&[&["ls", "-q"], filter].concat());
         assert_eq!(output.code, Some(0), "{filter:?}: {}", output.err);
         output.out.replace('\n', " ")
     };
+
     assert_eq!(list(&["--tag", "t"]), "c a ");
     assert_eq!(list(&["--state", "failed"]), "c ");
     assert_eq!(list(&["--state", "failed", "--state", "done"]), "c b a ");
@@ -268,6 +286,7 @@ fn ls_filters_runs() {
     assert_eq!(list(&["--pipeline", "pipeline.yaml", "--tag", "t"]), "a ");
     assert_eq!(list(&["--since", "1h"]), "c b a ");
     assert_eq!(list(&["--since", "2199-01-01"]), "");
+
     let none = project.dagmar(&["ls", "--tag", "no"]);
     assert!(none.err.contains("no matching runs"), "{none:?}");
     assert_eq!(project.dagmar(&["ls", "--since", "soon"]).code, Some(2));

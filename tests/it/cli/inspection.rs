@@ -19,6 +19,7 @@ steps:
         cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code,
         Some(0)
     );
+
     wait_until("the last step has written", || {
         cluster
             .dagmar(&["logs", "r"])
@@ -48,6 +49,7 @@ steps:
             .code,
         Some(0)
     );
+
     for (line, next) in [("| 1", "2"), ("| 2", "3"), ("| 3", "end")] {
         wait_until(line, || {
             cluster
@@ -79,6 +81,7 @@ steps:
 "
     ));
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     let shown = project.dagmar(&["show", "r"]).out;
     assert!(shown.lines().count() < 40, "{shown}");
     for row in [
@@ -89,6 +92,7 @@ steps:
     ] {
         assert!(shown.contains(row), "no {row:?} in {shown}");
     }
+
     assert!(
         project
             .dagmar(&["show", "r/each"])
@@ -108,6 +112,7 @@ fn live_runs_are_listed_however_many_runs_have_finished_since() {
     for _ in 0..21 {
         assert_eq!(project.dagmar(&["run", "quick.yaml"]).code, Some(0));
     }
+
     let listed = project.dagmar(&["ls", "-q"]);
     assert_eq!(listed.out.lines().count(), 20, "{listed:?}");
     assert_eq!(listed.out.lines().last(), Some("long"), "{listed:?}");
@@ -132,6 +137,7 @@ fn failure_summaries_have_no_colour_codes() {
             "{summary}"
         );
     }
+
     assert_eq!(
         project.dagmar(&["logs", "r/a"]).out,
         "\x1b[32mINFO\x1b[0m no rows\n"
@@ -143,6 +149,7 @@ fn bench_measures_the_cluster_that_it_is_given() {
     let cluster = Cluster::with("steps:\n  a: {command: 'true'}\n");
     // The worker has joined once it has run a step.
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
+
     for function in ["noop", "true"] {
         let shape = ["--shape", "chain", "--tasks", "20", "--function", function];
         let result = cluster.dagmar(&[&["bench", "-o", "json"], &shape[..]].concat());

@@ -24,6 +24,7 @@ fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
     let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{}", ls.err);
     assert_eq!(ls.out.matches("● running").count(), 2, "{}", ls.out);
+
     let rows = project.dagmar(&["ls", "-o", "json"]);
     let rows: serde_json::Value = serde_json::from_str(&rows.out).expect("stdout is JSON");
     assert!(rows.to_string().contains("\"other\""), "{rows:#}");
@@ -35,6 +36,7 @@ fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
     });
     let record = project.run_log("one").expect("its owner answers");
     assert_eq!(record["status"], "PROCESSING");
+
     let why = project.dagmar(&["why", "one/after"]);
     assert_eq!(why.code, Some(0), "{}", why.err);
     assert!(why.out.contains("talk"), "{}", why.out);
@@ -47,6 +49,7 @@ fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
         "{}",
         cancelled.err
     );
+
     let show = project.dagmar(&["show", "other"]);
     assert!(show.out.contains("cancelled"), "{}", show.out);
 
@@ -58,6 +61,7 @@ fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
         (Some(0), "first line\nlast line\n")
     );
     assert_eq!(output.code, Some(0), "{}", output.err);
+
     project.wait_until_idle();
     assert_eq!(project.live_runs(), [""; 0]);
 }
@@ -89,6 +93,7 @@ fn a_detached_run_continues_and_its_host_ends_with_it() {
         assert_eq!(rerun.err.matches("error[").count(), 1, "{}", rerun.err);
         assert!(rerun.err.contains("E0301"), "{}", rerun.err);
     }
+
     project.write("go", "");
     let followed = follower.wait();
     assert_eq!(followed.code, Some(0), "{}", followed.err);
@@ -96,11 +101,13 @@ fn a_detached_run_continues_and_its_host_ends_with_it() {
         followed.out,
         "talk | first line\ntalk | last line\nafter | done\n"
     );
+
     project.wait_until_idle();
     assert_eq!(
         project.run_log("d").map(|record| record["status"].clone()),
         Some("SUCCESS".into())
     );
+
     let rerun = project.dagmar(&["run", "--run-id", "d"]);
     assert_eq!(
         rerun.code,
@@ -117,12 +124,14 @@ fn a_run_whose_host_was_killed_can_be_resumed() {
         project.dagmar(&["run", "--detach", "--run-id", "d"]).code,
         Some(0)
     );
+
     let host = project.processes_of("__detached");
     assert_eq!(host.len(), 1);
     crate::support::project::signal(host[0], Signal::KILL);
     project.wait_until_idle();
     let ls = project.dagmar(&["ls"]);
     assert!(ls.out.contains("interrupted"), "{}", ls.out);
+
     project.write("go", "");
     let resumed = project.dagmar(&["resume", "d"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
@@ -153,6 +162,7 @@ fn errors_have_a_code_and_stdout_stays_empty() {
             output.err
         );
     }
+
     let usage = project.dagmar(&["run", "--run-id", "a/b"]);
     assert_eq!(usage.code, Some(2), "{}", usage.err);
     let no_file = TestProject::new().dagmar(&["run"]);
@@ -178,6 +188,7 @@ fn an_interrupted_run_is_reported_with_a_resume_hint() {
             .is_ok_and(|found| found.len() > 0)
             .then_some(())
     });
+
     // A closed terminal sends SIGHUP.
     owner.signal(Signal::HUP);
     owner.wait();
@@ -190,6 +201,7 @@ fn an_interrupted_run_is_reported_with_a_resume_hint() {
             assert!(all.contains(part), "{arguments:?}: no {part:?} in {all}");
         }
     };
+
     check(
         &["ls"],
         0,
@@ -230,6 +242,7 @@ fn an_interrupted_run_is_reported_with_a_resume_hint() {
     check(&["show", "i/talk:7"], 7, &["i/talk has no attempt 7"]);
     check(&["logs", "i/talk:7"], 7, &["i/talk has no attempt 7"]);
     check(&["resume", "i/talk"], 2, &["try: dagmar resume i"]);
+
     // The owner's file is only a hint; without it nothing acknowledged is lost.
     project.remove(".dagmar/live/i/owner.json");
     project.write("go", "");
@@ -253,6 +266,7 @@ fn a_log_without_a_run_is_reported_and_removed() {
             "{verb}: {}",
             output.err
         );
+
         for part in [
             "E0702",
             "r was never accepted",
@@ -288,6 +302,7 @@ fn a_suspended_owner_blocks_no_other_command() {
         ls.out.contains("s    ● running") && ls.err.contains("suspended"),
         "{ls:?}"
     );
+
     let show = project.dagmar(&["show", "s"]);
     assert_eq!(
         (show.code, show.out.as_str()),
@@ -296,6 +311,7 @@ fn a_suspended_owner_blocks_no_other_command() {
         show.err
     );
     assert!(show.err.contains("kill -CONT"), "{}", show.err);
+
     owner.signal(Signal::CONT);
     project.write("go", "");
     let output = owner.wait();
@@ -373,6 +389,7 @@ fn a_deleted_socket_is_recreated() {
     wait_until("its socket is back", || {
         project.path(socket).exists().then_some(())
     });
+
     // The socket file appears shortly before it accepts connections.
     wait_until("it answers", || {
         project

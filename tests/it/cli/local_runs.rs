@@ -34,6 +34,7 @@ fn every_example_succeeds() {
         .filter(|it| it.file_name().to_string_lossy().ends_with(".yaml"))
         .count();
     assert_eq!(count, examples.len(), "each example has its row here");
+
     let project = TestProject::new();
     for (number, (file, step, expected)) in examples.into_iter().enumerate() {
         let run = format!("example-{number}");
@@ -44,6 +45,7 @@ fn every_example_succeeds() {
             "{file}: {}",
             output.out
         );
+
         let logs = project.dagmar(&["logs", &format!("{run}/{step}")]);
         assert_eq!(
             (logs.out.as_str(), logs.code),
@@ -67,6 +69,7 @@ steps:
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     assert_eq!(project.dagmar(&["logs", "r/clean"]).out, "clean: failed\n");
+
     let failures: Json =
         serde_json::from_str(&project.dagmar(&["logs", "r/tell"]).out).expect("is JSON");
     let expected = json!([{
@@ -124,6 +127,7 @@ dag:
     );
     let output = project.dagmar(&["run", "pipeline.yaml", "--run-id", "a", "--tag", "t"]);
     assert_eq!(output.code, Some(0), "{}", output.err);
+
     for (step, expected) in [
         ("each[0].one", "{\"chunk\": \"a.b\"} t 1\n"),
         ("each[1].one", "{\"chunk\": \"x/y\"} t 1\n"),
@@ -137,11 +141,13 @@ dag:
             "{step}"
         );
     }
+
     let record = project.run_log("a").expect("it has ended");
     assert_eq!(
         record["steps"]["make"]["outputs"],
         json!({"note": "a b", "rows": 42})
     );
+
     let branches = record["steps"]["each"]["branches"]
         .as_object()
         .expect("a map has items");
@@ -189,6 +195,7 @@ fn a_run_log_has_the_inputs_and_outputs_of_each_attempt() {
             .code,
         Some(0)
     );
+
     let record = project.run_log("h").expect("it has ended");
     let people = json!(["Ada", "Grace", "Edsger"]);
     let start = json!({"greeting": "Hello", "people": people});
@@ -200,9 +207,11 @@ fn a_run_log_has_the_inputs_and_outputs_of_each_attempt() {
         json!({"greeting": "Hello", "people": people,
             "opening": "Hello and welcome", "letters": [3, 5, 6]})
     );
+
     let steps = &record["steps"];
     assert_eq!(*attempt_parameters(&steps["prepare"]), start);
     assert_eq!(steps["prepare"]["outputs"], opening);
+
     let greet = &steps["greet"];
     assert_eq!(greet["outputs"], json!({"letters": [3, 5, 6]}));
     for (item, (person, letters)) in [("Ada", 3), ("Grace", 5), ("Edsger", 6)].iter().enumerate() {
@@ -216,6 +225,7 @@ fn a_run_log_has_the_inputs_and_outputs_of_each_attempt() {
             "{say:#}"
         );
     }
+
     assert_eq!(*attempt_parameters(&steps["report"]), record["parameters"]);
     for key in [
         "run_id",
@@ -227,6 +237,7 @@ fn a_run_log_has_the_inputs_and_outputs_of_each_attempt() {
     ] {
         assert!(record.get(key).is_some(), "no {key}");
     }
+
     for key in [
         "name",
         "internal_name",
@@ -266,12 +277,14 @@ steps:
     );
     let output = project.dagmar(&["run", "--run-id", "f"]);
     assert_eq!(output.code, Some(1));
+
     let report = output
         .err
         .split_once("\n\n")
         .expect("events, then what failed")
         .1;
     assert!(report.lines().count() <= FAILURE_LINES_MAX, "{report}");
+
     for part in [
         "work  exit 7",
         "| line 200",
@@ -280,6 +293,7 @@ steps:
     ] {
         assert!(report.contains(part), "no {part:?} in {report}");
     }
+
     let record = project.run_log("f").expect("it has ended");
     assert_eq!(record["status"], "FAIL");
     assert_eq!(record["steps"]["after"]["status"], "SKIPPED");
@@ -292,6 +306,7 @@ fn an_invalid_pipeline_reports_all_errors_and_leaves_no_files() {
     let project = TestProject::with("steps:\n  a: {comand: x}\n  b: {needs: [c], command: x}\n");
     let output = project.dagmar(&["run", "--run-id", "bad"]);
     assert_eq!((output.code, output.out.as_str()), (Some(2), ""));
+
     for part in [
         "pipeline.yaml:2:7",
         "did you mean `command`",
@@ -299,6 +314,7 @@ fn an_invalid_pipeline_reports_all_errors_and_leaves_no_files() {
     ] {
         assert!(output.err.contains(part), "no {part:?} in {}", output.err);
     }
+
     assert_eq!(project.live_runs(), [""; 0]);
     assert_eq!(project.list(".dagmar/runs"), [""; 0]);
     assert_eq!(project.dagmar(&["show", "bad"]).code, Some(7));

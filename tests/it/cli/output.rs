@@ -78,6 +78,7 @@ fn parallel_steps_are_followed_in_parallel() {
             "so far"
         );
     }
+
     project.write("go", "");
     assert_eq!(owner.wait().code, Some(0));
     let mut lines = follower.wait();
@@ -107,11 +108,13 @@ fn output_of_a_lost_attempt_and_the_next_one_comes_in_order_and_once() {
             (follower.lines().len() >= at_least).then_some(())
         });
     };
+
     wait_for_lines(10);
     let supervisors = project.processes_of("__supervisor");
     for pid in supervisors {
         signal(pid, Signal::KILL);
     }
+
     wait_until("the loss is reported", || {
         follower
             .lines()
@@ -164,6 +167,7 @@ fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
     let owner = project.start_run("r");
     let follower = Follower::start(&project, &["logs", "-f", "r/a"]);
     follower.wait_for("a begins");
+
     // The segments are saved once a second.
     let segments = || project.list(".dagmar/live/r/logs");
     let is_saved = || {
@@ -173,6 +177,7 @@ fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
                 .is_empty()
         })
     };
+
     wait_until("its output is saved", || is_saved().then_some(()));
     owner.signal(Signal::KILL);
     owner.wait();
@@ -184,15 +189,18 @@ fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
         "{}",
         logs.err
     );
+
     let length = |record: &serde_json::Value| {
         record["steps"]["a"]["attempts"][0]["log"]["length"]
             .as_u64()
             .unwrap_or(0)
     };
+
     let partial = project.run_log("r").expect("it is interrupted");
     assert!(length(&partial) > 0, "{partial:#}");
     project.write("go", "");
     assert_eq!(project.dagmar(&["resume", "r"]).code, Some(0));
+
     let record = project.run_log("r").expect("it has ended");
     let attempts = &record["steps"]["a"]["attempts"];
     assert_eq!(
@@ -203,6 +211,7 @@ fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
         attempts[0]["log"]["length"].as_u64() > Some(0),
         "{attempts:#}"
     );
+
     let logs = project.dagmar(&["logs", "r/a"]);
     assert_eq!(logs.out, "a begins\na begins\na ends\n");
     let named = project.dagmar(&["logs", "r/a:1"]);
@@ -210,6 +219,7 @@ fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
         named.out, "a begins\na ends\n",
         "what counts, not what was lost"
     );
+
     let shown = project.dagmar(&["show", "r/a:1", "-o", "json"]);
     assert!(!shown.out.contains("LOST"), "{}", shown.out);
 }
@@ -228,6 +238,7 @@ fn a_run_prints_the_output_of_its_steps_or_says_how_to_see_it() {
         run.err
     );
     assert!(last.contains("r done in"), "{last}");
+
     let run = project.dagmar(&["run", "--run-id", "s"]);
     assert!(run.err.ends_with("  logs   dagmar logs s\n"), "{}", run.err);
     assert_eq!(run.out.lines().count(), 1, "{}", run.out);
@@ -272,6 +283,7 @@ fn progress_is_written_in_whole_lines() {
     while let Ok(length @ 1..) = rustix::io::read(&reader, &mut buffer) {
         writes.push(String::from_utf8_lossy(&buffer[..length]).into_owned());
     }
+
     assert!(run.wait().expect("it is our child").success());
     assert!(writes.concat().contains("one:1 SUCCEEDED"), "{writes:?}");
     assert!(
@@ -301,6 +313,7 @@ while not os.path.exists('go'): time.sleep(0.01)
     follower.wait_for("one | begun");
     project.write("go", "");
     assert_eq!(follower.wait(), ["one | begun"]);
+
     let output = run.wait_with_output().expect("it is our child");
     assert!(output.status.success());
 }
@@ -320,6 +333,7 @@ steps:
         project.dagmar(&["run", "--run-id", "r", "--detach"]).code,
         Some(0)
     );
+
     let mut follower = project.start(&["logs", "-f", "r/p"]);
     wait_until("the step runs", || {
         project
@@ -329,6 +343,7 @@ steps:
             .then_some(())
     });
     assert!(!follower.has_exited());
+
     project.write("go", "");
     assert!(follower.wait().out.ends_with("one\n"));
     assert_eq!(project.dagmar(&["logs", "-f", "r/p.x.a"]).out, "one\n");
@@ -354,20 +369,24 @@ steps:
         project.dagmar(&["run", "--run-id", "r", "--detach"]).code,
         Some(0)
     );
+
     let [item, attempt] =
         ["r/each[1]", "r/each[1].a:1"].map(|part| Follower::start(&project, &["logs", "-f", part]));
     assert_eq!(
         project.dagmar(&["logs", "-f", "r/each[1].typo"]).code,
         Some(7)
     );
+
     project.write("x", "");
     wait_until("the item prints", || item.lines().pop());
     project.write("y", "");
     assert_eq!(attempt.wait(), ["y"]);
+
     wait_until("the follower has ended", || {
         (Arc::strong_count(&item.lines) == 1).then_some(())
     });
     assert_eq!(item.wait().len(), 1);
+
     project.write("z", "");
     project.wait_until_idle();
 }

@@ -20,6 +20,7 @@ fn pause(project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
     });
     let paused = dagmar(&["pause", "r"]);
     assert_eq!(paused.code, Some(0), "{paused:?}");
+
     project.write("go", "");
     wait_until("the first step has ended", || {
         dagmar(&["show", "r/one"])
@@ -50,6 +51,7 @@ fn a_paused_run_continues_on_resume() {
     );
     assert_eq!(run.wait().code, Some(0));
     assert_eq!(project.read("ran"), "one\ntwo\n");
+
     let ended = project.dagmar(&["pause", "r"]);
     assert!(ended.err.contains("r has ended"), "{ended:?}");
 }
@@ -75,6 +77,7 @@ fn a_paused_run_continues_with_a_changed_pipeline() {
         !project.dagmar(&["ls"]).out.contains("cancelled"),
         "a refusal changes nothing"
     );
+
     project.write("pipeline.yaml", &STEPS.replace("echo two", "echo changed"));
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
@@ -95,6 +98,7 @@ fn closing_steps_wait_for_the_end_of_the_retried_run() {
         project.write("pipeline.yaml", &changed);
         let planned = dagmar(&["retry", "r", "--dry-run"]);
         assert!(planned.out.contains("two    runs: command"), "{planned:?}");
+
         project.write("pipeline.yaml", "steps: {one: {comand: 'true'}}");
         let refused = dagmar(&["retry", "r"]);
         assert_eq!(refused.code, Some(2), "{refused:?}");
@@ -102,12 +106,14 @@ fn closing_steps_wait_for_the_end_of_the_retried_run() {
             dagmar(&["why", "r"]).out.contains("the run is paused"),
             "{refused:?}"
         );
+
         project.write("pipeline.yaml", &changed);
         let retried = dagmar(&["retry", "r"]);
         assert_eq!(retried.code, Some(0), "{retried:?}");
         assert!(!retried.err.contains("was cancelled"), "{retried:?}");
         assert_eq!(project.read("ran"), "one\nchanged\nclose\n");
     };
+
     let project = TestProject::with(&steps);
     let run = project.start(&["run", "--run-id", "r"]);
     retry(&project, &|arguments| project.dagmar(arguments));
@@ -153,12 +159,15 @@ fn a_paused_run_that_is_sent_continues_in_only_one_place() {
             .out
             .contains("the run is paused")
     );
+
     project.remove("large");
     let sent = project.dagmar(&["send", "r", &cluster.address]);
     assert_eq!(sent.code, Some(0), "{sent:?}");
+
     run.wait();
     let sent_to = format!("sent to {}", cluster.address);
     assert!(project.dagmar(&["ls"]).out.contains(&sent_to));
+
     let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains(&sent_to), "{refused:?}");
     assert_eq!(project.read("ran"), "one\ntwo\n");

@@ -105,6 +105,7 @@ fn check_display(project: &TestProject, target: &[&str]) {
         ),
         "{end:#?}"
     );
+
     // The report details the first item instead of listing both again.
     assert_eq!(
         ["| bad item 1", "| bad item 2"].map(count),

@@ -38,6 +38,7 @@ fn a_step_runs_alone_with_its_inputs_from_an_earlier_run() {
         logs.split_once(" | ")
             .map_or(String::new(), |(_, text)| text.to_owned())
     };
+
     assert_eq!(run_step(&["read", "--from", "r"]), "3 Oslo\n");
     assert_eq!(
         run_step(&["read", "--from", "r", "-p", "many=4"]),
@@ -53,6 +54,7 @@ fn a_step_runs_alone_with_its_inputs_from_an_earlier_run() {
     assert_eq!(run_step(&["each[0]", "-p", "many=0"]), "mon 0\n");
     assert_eq!(run_step(&["make", "-p", "city=Rome"]), "");
     assert_eq!(project.read("city.txt"), "Rome\n");
+
     project.write("other.yaml", "steps: {a: {type: stub}, b: {type: stub}}\n");
     assert_eq!(project.dagmar(&["run", "other.yaml"]).code, Some(0));
     assert_eq!(
@@ -62,6 +64,7 @@ fn a_step_runs_alone_with_its_inputs_from_an_earlier_run() {
         Some(0)
     );
     assert_eq!(run_step(&["each[1].say", "--from", "@latest"]), "tue 3\n");
+
     // No run is named, so the step uses the file in the working tree.
     assert_eq!(run_step(&["read", "-p", "many=5"]), "5 Rome\n");
     assert_eq!(project.read("ran"), "make\nmake\n");
@@ -80,6 +83,7 @@ steps:
 ",
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     for step in ["tell", "clean"] {
         let run = ["run", "-q", "--run-id", step, "--step", step, "--from", "r"];
         assert_eq!(project.dagmar(&run).code, Some(0));
@@ -103,12 +107,14 @@ fn a_step_of_another_run_overwrites_no_unsaved_file() {
         "{}",
         refused.err
     );
+
     let isolated = project.dagmar(&[&read[..], &["--isolated"]].concat());
     assert!(
         isolated.code == Some(0) && isolated.out.contains("3 Oslo"),
         "{isolated:?}"
     );
     assert_eq!(project.read("city.txt"), "written by hand\n");
+
     // A later run has stored this content.
     assert_eq!(project.dagmar(&["run", "-p", "city=Rome"]).code, Some(0));
     assert_eq!(project.dagmar(&read).code, Some(0));
@@ -132,6 +138,7 @@ fn a_step_that_cannot_run_alone_is_named() {
             output.err
         );
     };
+
     check(&["maker"], 7, "available steps: make, read, each");
     check(&["each"], 2, "--step 'each[0].say'");
     check(&["read", "--from", "r"], 7, "run \"r\" not found");

@@ -21,6 +21,7 @@ fn assert_session(name: &str, project: &TestProject, commands: &[&str]) {
         }
         session += &format!("exit {}\n\n", output.code.unwrap());
     }
+
     insta::with_settings!({ omit_expression => true, filters => vec![
         (r"\d{4}-\d\d-\d\d[T ][\d:.]+Z?", "[TIME]"),
         (r"\b\d+(\.\d+)?m?s\b *", "[DURATION] "),

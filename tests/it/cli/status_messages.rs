@@ -62,6 +62,7 @@ fn only_started_steps_are_shown_as_running() {
         cpus + 1,
         "and the map itself: {record:#}"
     );
+
     let show = project.dagmar(&["show", "r"]);
     assert_eq!(
         show.out.matches("● running").count(),
@@ -74,6 +75,7 @@ fn only_started_steps_are_shown_as_running() {
         "{}",
         show.out
     );
+
     project.write("go", "");
     assert_eq!(owner.wait().code, Some(0));
 }
@@ -87,6 +89,7 @@ fn a_step_that_no_worker_can_run_is_reported_at_once() {
         (Some(0), ""),
         "nothing is wrong with the file"
     );
+
     let run = project.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     for part in [
@@ -96,6 +99,7 @@ fn a_step_that_no_worker_can_run_is_reported_at_once() {
     ] {
         assert!(run.err.contains(part), "no {part:?} in {}", run.err);
     }
+
     let why = project.dagmar(&["why", "r/fit"]);
     for part in ["r/fit  no worker has 4000 CPUs (E0217)", "local: has "] {
         assert!(why.out.contains(part), "no {part:?} in {}", why.out);
@@ -118,13 +122,16 @@ fn debug_output_is_printed_on_request() {
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("it is text");
         (text(output.stdout), text(output.stderr))
     };
+
     assert_eq!(
         run_quietly(false, "quiet"),
         ("quiet\n".to_owned(), String::new())
     );
+
     let (out, err) = run_quietly(true, "open");
     assert_eq!(out, "open\n");
     assert!(!err.contains('\u{1b}'), "no colours in a pipe: {err}");
+
     let expected = [
         "locked the run",
         "started a supervisor",
@@ -177,12 +184,14 @@ steps:
         "{}",
         run.err
     );
+
     let show = project.dagmar(&["show", "r"]);
     assert!(
         show.out.contains("load[1].parse (south.csv)  ✗ failed"),
         "{}",
         show.out
     );
+
     let why = project.dagmar(&["why", "r/load[1].parse"]);
     assert!(why.out.contains("item value: south.csv"), "{}", why.out);
 }
@@ -195,6 +204,7 @@ steps:
   each: {type: map, iterate_on: items, iterate_as: item, branch: {steps: {fit: {command: echo}}}}",
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+
     for command in ["logs", "show"] {
         let output = project.dagmar(&[command, "r/fit"]);
         assert!(
@@ -202,6 +212,7 @@ steps:
             "{output:?}"
         );
     }
+
     assert!(
         project.dagmar(&["graph"]).out.contains("each"),
         "the default is pipeline.yaml"

@@ -30,11 +30,13 @@ fn a_single_coordinator_is_restored_from_its_store() {
         let waits = || cluster.dagmar(&["why", run]).out.contains("approv");
         wait_until("the run waits", || waits().then_some(()));
     }
+
     assert_success(cluster.dagmar(&["approve", "ended/ask"]));
     assert_success(cluster.dagmar(&["wait", "ended"]));
     wait_until("the output is stored", || {
         store.contains("history", "said in ended").then_some(())
     });
+
     // A name with `#` is an incomplete file.
     let newest = |dir| {
         store
@@ -43,6 +45,7 @@ fn a_single_coordinator_is_restored_from_its_store() {
             .filter(|it| !it.contains('#'))
             .max()
     };
+
     // A backup that is being written may be older than the runs; the one after it is not.
     for change in [&["pause", "live"], &["resume", "live"]] {
         let before = newest("backups");
@@ -51,12 +54,14 @@ fn a_single_coordinator_is_restored_from_its_store() {
             (newest("backups") > before).then_some(())
         });
     }
+
     Cluster::kill(&mut cluster.worker);
     Cluster::kill(&mut cluster.coordinator);
     let project = &cluster.project;
     fs::rename(project.path("c"), project.path("lost")).expect("it exists");
     fs::rename(project.path("w"), project.path("lost/w")).expect("it exists");
     copy_authority(project, "lost", "c");
+
     // A service that starts automatically must not overwrite the backups.
     let output = project.dagmar(&[
         "coordinator",
@@ -71,6 +76,7 @@ fn a_single_coordinator_is_restored_from_its_store() {
         output.err.contains("contains a backup of another cluster"),
         "{output:?}"
     );
+
     let output = project.dagmar(&["coordinator", "restore", &url, "--data", "c"]);
     assert!(output.out.contains("with 1 live run\n"), "{output:?}");
     cluster.start_coordinator();
@@ -79,6 +85,7 @@ fn a_single_coordinator_is_restored_from_its_store() {
         cluster.dagmar(&["logs", "ended/one"]).out,
         "said in ended\n"
     );
+
     // The last backup may be from before the end of the pause.
     cluster.dagmar(&["resume", "live"]);
     assert_success(cluster.dagmar(&["approve", "live/ask"]));

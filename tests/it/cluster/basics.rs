@@ -35,12 +35,14 @@ steps:
             .out
             .contains("each[1].square")
     );
+
     // The output outlives its worker, once it has arrived: `logs` waits for that.
     let outputs = |cluster: &Cluster| {
         ["r/each[1].square", "r/sum"].map(|step| cluster.dagmar(&["logs", step]).out)
     };
     let expected = ["item 2\n", "squares [1, 4, 9]\n"];
     assert_eq!(outputs(&cluster), expected);
+
     Cluster::kill(&mut cluster.worker);
     assert_eq!(outputs(&cluster), expected);
 }
@@ -52,11 +54,13 @@ fn output_lost_with_a_worker_is_reported_as_missing() {
     cluster.project.write("c/history", "no directory");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/one"]).out, "said\n");
+
     Cluster::kill(&mut cluster.worker);
     // As if the worker had died before the upload.
     for worker in cluster.project.list("c/output") {
         std::fs::remove_dir_all(cluster.project.path("c/output").join(worker)).expect("it exists");
     }
+
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     let output = cluster.dagmar(&["logs", "r/one"]);
@@ -83,6 +87,7 @@ fn a_run_continues_after_its_coordinator_was_killed() {
         (Some(0), "r\n"),
         "{output:?}"
     );
+
     wait_until("the second step runs", || {
         (cluster.project.read("ran") == "two\n").then_some(())
     });
@@ -144,6 +149,7 @@ steps:
     symlink("data/words", project.path("latest")).expect("the directory is writable");
     let outcome = cluster.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(outcome.code, Some(0), "{outcome:?}");
+
     // The daemons' directories are not part of the enclosing project.
     assert!(outcome.err.contains("snapshot: c, w\n"), "{outcome:?}");
     let check = |step: &str, output: &str| {
@@ -157,9 +163,11 @@ steps:
         (project.read("data/words"), project.path("same").exists()),
         ("first\n".into(), false)
     );
+
     wait_until("no workspace is left", || {
         project.list("w/workspaces").is_empty().then_some(())
     });
+
     // Only the changed file is new to the coordinator, and the next run has it.
     project.write("data/words", "second\n");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "s"]).code, Some(0));
@@ -178,6 +186,7 @@ fn a_mutex_excludes_steps_of_all_runs_of_a_cluster() {
             (events() == "one begins\n").then_some(())
         });
     }
+
     wait_until("the second step waits", || {
         let why = cluster.dagmar(&["why", "two/load"]);
         why.out.contains("held by one/load").then_some(())
@@ -213,6 +222,7 @@ fn dev_cluster_processes_can_be_killed_and_restarted() {
         assert_eq!(output.code, Some(0), "{arguments:?}: {output:?}");
         output.out
     };
+
     assert!(dev(&["--workers", "2", "--detach"]).contains("1 coordinator, 2 workers"));
     let environment = dev(&["env"]);
     let address = environment
@@ -222,6 +232,7 @@ fn dev_cluster_processes_can_be_killed_and_restarted() {
     let (_, address) = address.expect("the first line is the address");
     let on = ["--on", address, "--token-file", "d/coordinator-1/token"];
     assert_success(project.dagmar(&[&["run", "--run-id", "first"], &on[..]].concat()));
+
     for name in ["worker-1", "leader"] {
         dev(&["kill", name]);
     }
@@ -232,6 +243,7 @@ fn dev_cluster_processes_can_be_killed_and_restarted() {
     dev(&["start", "worker-1"]);
     let listed = project.dagmar(&[&["ls", "--quiet"], &on[..]].concat());
     assert_eq!(listed.out, "first\n", "{listed:?}");
+
     dev(&["stop"]);
     project.wait_until_idle();
 }
@@ -250,6 +262,7 @@ fn a_worker_stops_accepting_steps_and_exits_at_its_max_lifetime() {
     let old = cluster.spawn_worker(&["--data", "old", "--name", "old", "--max-lifetime", "5s"]);
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
+
     wait_until("the old worker offers nothing more", || {
         let workers = cluster.dagmar(&["worker", "ls"]).out;
         let old = workers
@@ -263,12 +276,14 @@ fn a_worker_stops_accepting_steps_and_exits_at_its_max_lifetime() {
     cluster.project.write("go", "");
     let ended = old.wait();
     assert_eq!(ended.code, Some(0), "{}", ended.err);
+
     let young = cluster.spawn_worker(&["--data", "y", "--name", "young", "--exit-when-idle", "2s"]);
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
     let log: serde_json::Value = serde_json::from_str(&log).expect("it is JSON");
     let worker = |step: &str| log["steps"][step]["attempts"][0]["worker"].clone();
     assert_eq!((worker("a"), worker("b")), ("old".into(), "young".into()));
+
     let ended = young.wait();
     assert_eq!(ended.code, Some(0), "{}", ended.err);
     // It has announced its exit, so monitoring does not miss it.
@@ -309,6 +324,7 @@ fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
             Some(0)
         );
         assert_eq!(old.wait().code, Some(0));
+
         cluster.worker = Some(cluster.spawn_worker(&["--data", "y", "--name", "young"]));
         assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
         assert!(
@@ -318,6 +334,7 @@ fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
                 .ends_with("whole\n"),
             "{others}"
         );
+
         let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
         let log: serde_json::Value = serde_json::from_str(&log).expect("it is JSON");
         let attempts = log["steps"]["train"]["attempts"]

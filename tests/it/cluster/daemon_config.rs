@@ -128,6 +128,7 @@ fn errors_name_the_file_and_the_key() {
         );
         assert!(!output.err.contains("secret"), "{output:?}");
     }
+
     let output = project.dagmar(&["coordinator", "--config", "absent.toml"]);
     assert!(
         output.code == Some(2) && output.err.contains("absent.toml: No such file"),

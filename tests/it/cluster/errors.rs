@@ -53,12 +53,14 @@ fn an_address_without_a_coordinator_is_reported() {
         no_coordinator,
         "coordinator --data DIR",
     );
+
     let other = fake_server(Some("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n"));
     assert_fails_with(
         || ls(&other),
         &format!("the server at {other} is not a coordinator"),
         "check the port",
     );
+
     let other = fake_server(None);
     assert_fails_with(
         || ls(&other),
@@ -96,6 +98,7 @@ fn a_worker_reports_why_it_cannot_join() {
         &["--join", "127.0.0.1:9", "--data", "x"],
         no_coordinator,
     );
+
     let token = ["--token-file", "other"];
     let refused = ["the token does not match the server", "--token-file FILE"];
     assert_worker_reports(
@@ -103,6 +106,7 @@ fn a_worker_reports_why_it_cannot_join() {
         &[&["--join", address, "--data", "y"], &token[..]].concat(),
         refused,
     );
+
     project.write("program", "dagmar-program.viewer.1.2.grafana.0\n");
     let with_api_token = ["ls", "--on", address, "--token-file", "program"];
     assert_fails_with(
@@ -172,6 +176,7 @@ fn an_unusable_store_is_reported_at_startup() {
         command.envs(keys).env("AWS_ENDPOINT_URL", endpoint);
         RunningCommand::start(command).wait()
     };
+
     let nowhere = "http://127.0.0.1:9";
     assert_fails_with(
         || start("s3://files", nowhere),

@@ -30,6 +30,7 @@ fn a_run_and_its_client_survive_the_loss_of_the_leader() {
         &leader,
     );
     assert_eq!(before.code, Some(0), "{before:?}");
+
     let started_steps = || cluster.project.read("ran").lines().count();
     wait_until("the second step runs", || {
         (started_steps() == 1).then_some(())
@@ -43,6 +44,7 @@ fn a_run_and_its_client_survive_the_loss_of_the_leader() {
             .then_some(())
     });
     cluster.project.remove("go");
+
     // The watching client knows only the leader, and discovers the others.
     let client = cluster.start(
         &["run", "--run-id", "r", "--logs", "-p", &dir_param],
@@ -56,10 +58,12 @@ fn a_run_and_its_client_survive_the_loss_of_the_leader() {
             .dev(&["kill", "leader"])
             .contains("sent KILL to coordinator-1")
     );
+
     // A call that arrives before the next election waits for it.
     let (other, _) = cluster.coordinator("coordinator-2");
     let listed = cluster.dagmar(&["ls"], &other);
     assert_eq!(listed.code, Some(0), "{listed:?}");
+
     cluster.project.write("go", "");
     let output = client.wait();
     assert_eq!(output.code, Some(0), "{output:?}");
@@ -73,6 +77,7 @@ fn a_run_and_its_client_survive_the_loss_of_the_leader() {
         "{output:?}"
     );
     assert_eq!(started_steps(), 2, "each step ran once");
+
     // A run that ended under the old leader is still there, with its output.
     let shown = cluster.dagmar(&["show", "before"], &other);
     assert!(shown.out.contains("✓ done"), "{shown:?}");
@@ -80,6 +85,7 @@ fn a_run_and_its_client_survive_the_loss_of_the_leader() {
         cluster.dagmar(&["logs", "before/one"], &other).out,
         "said by one\n"
     );
+
     cluster.dev(&["start", "coordinator-1"]);
     cluster.wait_for_voters(&leader);
 }
@@ -93,6 +99,7 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
         cluster.dagmar(&["run", "--run-id", "a"], &third).code,
         Some(0)
     );
+
     cluster.wait_for_voters(&first);
     let id = |address: &str| {
         let output = cluster.dagmar(&["cluster", "members", "-o", "json"], &first);
@@ -100,6 +107,7 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
         let found = members.into_iter().find(|it| it["address"] == address);
         found.expect("it exists")["id"].clone()
     };
+
     let old = id(&third);
     let is_stored = || cluster.project.contains("d/store/history", "said\n");
     wait_until("the output is in the store", || is_stored().then_some(()));
@@ -122,6 +130,7 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
     });
     other.signal(Signal::INT);
     other.wait();
+
     // Without its log it must not vote, and ends. Renaming is atomic, while a recursive removal
     // would race with the coordinator's writes.
     let log_dir = cluster.project.path("d/coordinator-3/log");
@@ -132,11 +141,13 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
         log.contains("was deleted while the coordinator was running"),
         "{log}"
     );
+
     cluster.dev(&["start", "coordinator-3"]);
     wait_until("a new member has the address", || {
         (id(&third) != old).then_some(())
     });
     cluster.wait_for_voters(&first);
+
     // With the first one gone, the new disk makes the majority.
     assert_eq!(
         cluster
@@ -144,15 +155,18 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
             .code,
         Some(0)
     );
+
     cluster.dev(&["kill", "coordinator-1"]);
     let other = worker();
     assert_eq!(
         cluster.dagmar(&["run", "--run-id", "b"], &third).code,
         Some(0)
     );
+
     let listed = cluster.dagmar(&["ls"], &third).out;
     assert!(listed.contains("a ") && listed.contains("b "), "{listed}");
     assert_eq!(cluster.dagmar(&["logs", "a/one"], &third).out, "said\n");
+
     other.signal(Signal::INT);
     other.wait();
     let join = "run there: dagmar coordinator join 127.0.0.1:";
@@ -173,6 +187,7 @@ fn a_disk_that_is_lost_while_all_coordinators_restart_is_replaced_too() {
         cluster.dagmar(&["run", "--run-id", "a"], &first).code,
         Some(0)
     );
+
     let all = ["coordinator-1", "coordinator-2", "coordinator-3"];
     for name in all.iter() {
         signal(cluster.coordinator(name).1, Signal::KILL);
@@ -181,6 +196,7 @@ fn a_disk_that_is_lost_while_all_coordinators_restart_is_replaced_too() {
     for name in all.iter() {
         cluster.dev(&["start", name]);
     }
+
     cluster.wait_for_voters(&first);
     assert!(
         cluster
@@ -203,12 +219,14 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
             .contains(&format!("{address} is the leader; "))
             .then_some(())
     };
+
     let output = cluster.dagmar(&["cluster", "transfer", &second], &third);
     assert_eq!(
         output.out,
         format!("{second} is now the leader\n"),
         "{output:?}"
     );
+
     wait_until("all know the new leader", || {
         is_leader(&first, &second).and(is_leader(&third, &second))
     });
@@ -217,6 +235,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
             .dev(&["kill", "leader", "--signal", "TERM"])
             .contains("sent TERM to coordinator-2")
     );
+
     let log = || cluster.project.read("d/coordinator-2.log");
     wait_until("it has handed over", || {
         log().contains("transferring leadership").then_some(())
@@ -225,6 +244,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
         cluster.dagmar(&["run", "--run-id", "a"], &first).code,
         Some(0)
     );
+
     let fourth = free_address();
     let replace = ["cluster", "replace", &second, "--by", &fourth];
     let members = format!("{first},{third},{fourth}");
@@ -240,12 +260,14 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
         },
     );
     cluster.provision("d/new");
+
     // A separate directory simulates a mount that only this host loses.
     fs::create_dir(cluster.project.path("d/mount")).expect("the directory is writable");
     let store = format!("file://{}", cluster.project.path("d/mount").display());
     let arguments = [
         "join", &first, "--data", "d/new", "--listen", &fourth, "--store", &store,
     ];
+
     // Clients reach it under another name.
     let public = fourth.replace("127.0.0.1", "localhost");
     let advertise = ["--advertise", &public];
@@ -268,6 +290,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
             .code,
         Some(0)
     );
+
     cluster.project.remove("d/mount/dagmar-store");
     wait_until("another one leads", || {
         is_leader(&first, &first).or(is_leader(&first, &third))
@@ -278,6 +301,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
             .out
             .contains("! no store")
     };
+
     wait_until("the others know why", || lacks_store().then_some(()));
     cluster.project.write("d/mount/dagmar-store", "");
     wait_until("the store is back", || (!lacks_store()).then_some(()));
@@ -286,6 +310,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
         output.err.contains(",10.0.0.9 …    on 10.0.0.9"),
         "{output:?}"
     );
+
     cluster.dev(&["kill", "coordinator-3"]);
     wait_until("the third one is unreachable", || {
         let output = cluster.dagmar(&["cluster", "members", "-o", "json"], &first);
@@ -300,6 +325,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
         output.err.contains("would leave only 1 of 2 reachable"),
         "{output:?}"
     );
+
     cluster.dev(&["start", "coordinator-3"]);
     // A leader hands over before it is removed.
     let output = cluster.dagmar(&["cluster", "transfer", &public], &first);
@@ -308,6 +334,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
         format!("{public} is now the leader\n"),
         "{output:?}"
     );
+
     let removed = format!("removed {public}\n");
     wait_until("the third one is reachable again", || {
         (cluster.dagmar(&["cluster", "remove", &public], &first).out == removed).then_some(())
@@ -332,6 +359,7 @@ fn one_coordinator_grows_to_three_and_its_runs_continue() {
         settings,
     };
     cluster.start_coordinator();
+
     // Without a worker, the only copies of its files are those of the coordinator.
     let output = cluster.dagmar(&["run", "--run-id", "a", "--detach"]);
     assert_eq!(output.code, Some(0), "{output:?}");
@@ -355,6 +383,7 @@ fn one_coordinator_grows_to_three_and_its_runs_continue() {
             .project
             .start(&[&arguments[..], &["--members", &members, "--store", &store]].concat())
     };
+
     let _coordinators: Vec<_> = data_dirs.into_iter().zip(&listen).map(start).collect();
     wait_until("three coordinators have a vote", || {
         let output = cluster.dagmar(&["cluster", "members"]);
@@ -371,11 +400,13 @@ fn one_coordinator_grows_to_three_and_its_runs_continue() {
             .out
             .contains("00000001")
     );
+
     // The worker's token is valid only at the first coordinator.
     assert_eq!(
         cluster.dagmar(&["cluster", "transfer", &listen[1]]).code,
         Some(0)
     );
+
     let pipeline = "steps: {one: {command: cat data}, two: {type: approval}}";
     cluster.project.write("live.yaml", pipeline);
     assert_eq!(
@@ -384,6 +415,7 @@ fn one_coordinator_grows_to_three_and_its_runs_continue() {
             .code,
         Some(0)
     );
+
     wait_until("the leader has the output", || {
         cluster.dagmar(&["logs", "b/one"]).out.find("project")
     });
@@ -401,6 +433,7 @@ fn coordinators_support_a_rolling_upgrade() {
         .project
         .dagmar(&["dev", "--nodes", "3", "--detach", "--data", "d"]);
     assert_eq!(started.code, Some(0), "{started:?}");
+
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     let (first, _) = cluster.coordinator(names[0]);
     cluster.wait_for_voters(&first);
@@ -419,6 +452,7 @@ fn coordinators_support_a_rolling_upgrade() {
         let run = cluster.dagmar(&["run", "--run-id", name], &first);
         assert_eq!(run.code, Some(0), "{run:?}");
     }
+
     wait_until("the new version leads with its rules", || {
         (cluster.dagmar(&["run", "new.yaml"], &first).code == Some(0)).then_some(())
     });

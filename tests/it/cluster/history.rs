@@ -22,6 +22,7 @@ fn finished_runs_survive_the_loss_of_every_local_copy() {
     for run in ["failed", "retried", "removed"] {
         assert_eq!(dagmar(&["run", "--run-id", run]).code, Some(1));
     }
+
     assert_success(dagmar(&["retry", "retried"]));
     assert_success(dagmar(&["rm", "removed"]));
     for text in ["said failed", "said retried"] {
@@ -32,6 +33,7 @@ fn finished_runs_survive_the_loss_of_every_local_copy() {
                 .then_some(())
         });
     }
+
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     for name in ["worker-1"].iter().chain(&names) {
         cluster.dev(&["kill", name]);
@@ -44,10 +46,12 @@ fn finished_runs_survive_the_loss_of_every_local_copy() {
         let _ = fs::remove_file(cluster.project.path(&format!("d/{name}/index-wal")));
         cluster.dev(&["start", name]);
     }
+
     wait_until("the runs are listed", || {
         (dagmar(&["ls", "-q"]).out == "retried\nfailed\n").then_some(())
     });
     assert_eq!(dagmar(&["logs", "failed/say"]).out, "said failed\n");
+
     for run in ["failed", "removed"] {
         let refused = dagmar(&["run", "--run-id", run, "--detach"]);
         assert!(refused.err.contains("already in use"), "{refused:?}");

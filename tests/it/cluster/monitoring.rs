@@ -69,6 +69,7 @@ fn the_docs_the_rules_and_the_dashboard_use_the_metrics_that_exist() {
             );
         }
     }
+
     for check in quoted_after(&scrapes, "check") {
         assert!(
             page.contains(&format!("\n| `{check}` | ")),
@@ -89,9 +90,11 @@ fn metrics_reflect_cluster_activity() {
     for path in ["/livez", "/healthz", "/readyz"] {
         assert_eq!(anonymous.get(path), (200, "ok\n".to_owned()), "{path}");
     }
+
     assert_eq!(anonymous.get("/metrics").0, 403);
     assert_eq!(cluster.dagmar(&["run"]).code, Some(1));
     assert_ne!(cluster.dagmar(&["show", "missing"]).code, Some(0));
+
     for (series, value) in [
         ("dagmar_runs", 0.0),
         ("dagmar_workers{state=\"connected\"}", 1.0),
@@ -112,6 +115,7 @@ fn metrics_reflect_cluster_activity() {
     ] {
         coordinator.wait_for(series, value);
     }
+
     for histogram in [
         "dagmar_raft_write_duration_seconds",
         "dagmar_raft_commit_duration_seconds",
@@ -131,13 +135,16 @@ fn a_store_outage_shows_in_readiness_metrics_and_doctor_alike() {
     coordinator.wait_for("dagmar_ready", 1.0);
     let errors = "dagmar_store_errors_total{operation=\"reading\",reason=\"unavailable\"}";
     assert_eq!(coordinator.value(errors), Some(0.0));
+
     let name = cluster.project.read("store/dagmar-store");
     cluster.project.remove("store/dagmar-store");
     coordinator.wait_for(&healthy("coordinator", "store"), 0.0);
     assert_eq!(coordinator.value("dagmar_ready"), Some(0.0));
+
     let reason = "store: this coordinator cannot use the store\n";
     assert_eq!(coordinator.get("/readyz"), (503, reason.to_owned()));
     assert!(coordinator.value(errors) > Some(0.0));
+
     let doctor = cluster.dagmar(&["doctor"]).out;
     let store = doctor
         .lines()
@@ -150,6 +157,7 @@ fn a_store_outage_shows_in_readiness_metrics_and_doctor_alike() {
         doctor.contains("✓ leader       passes on 1 coordinator"),
         "{doctor}"
     );
+
     cluster.project.write("store/dagmar-store", &name);
     coordinator.wait_for("dagmar_ready", 1.0);
 }
@@ -172,6 +180,7 @@ fn a_worker_reports_its_own_faults_and_the_leader_names_it() {
         (full.get("/healthz").0, full.value("dagmar_ready")),
         (200, Some(0.0))
     );
+
     wait_until("the worker logs it", || {
         cluster
             .project
@@ -186,6 +195,7 @@ fn a_worker_reports_its_own_faults_and_the_leader_names_it() {
         cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
         Some(0)
     );
+
     wait_until("the step waits", || {
         coordinator
             .value("dagmar_queue_oldest_age_seconds")
@@ -235,12 +245,14 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
         assert_eq!(output.code, Some(0), "{output:?}");
         output.out
     };
+
     succeed(&["deploy"]);
     succeed(&["run", "etl"]);
     succeed(&["cluster", "transfer", &first.address]);
     let success = "dagmar_pipeline_last_success_timestamp_seconds{pipeline=\"etl\"}";
     let time = wait_until("the leader has the success", || first.value(success));
     assert_eq!(second.value(success), None);
+
     let token = succeed(&[
         "token",
         "create",
@@ -259,6 +271,7 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
             peer.address
         )
     };
+
     second.wait_for(&failed(&first, "disk"), 1.0);
     second.wait_for(
         &format!("dagmar_raft_peer_reachable{{peer=\"{}\"}}", first.address),
@@ -269,6 +282,7 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
         wait_until("the next leader has the success", inherited),
         time
     );
+
     wait_until("the election is counted", || {
         second
             .value("dagmar_raft_leader_changes_total")
@@ -282,6 +296,7 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
     ] {
         wait_until(line, || logs().concat().find(line));
     }
+
     wait_until("doctor has the checks of both", || {
         let doctor = cluster.dagmar(&["doctor"], &second.address).out;
         doctor.find(&format!(

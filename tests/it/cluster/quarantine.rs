@@ -62,13 +62,16 @@ fn a_quarantined_run_waits_and_continues_when_the_quarantine_is_lifted() {
     restart(&mut cluster, &["waits", "ends"]);
     start_run(&cluster, "waits");
     start_run(&cluster, "ends");
+
     // One cancel is enough, although the closing step has a condition.
     assert_eq!(cluster.dagmar(&["cancel", "ends"]).code, Some(0));
     let log = restart(&mut cluster, &["waits", "ends"]);
     assert_eq!(log.matches("the run is quarantined").count(), 2, "{log}");
+
     run_another(&cluster, "other");
     assert_ne!(status(&cluster, "waits", "b"), "SUCCESS");
     assert!(!is_archived(&cluster.project, "ends"));
+
     for target in ["waits", "waits/b", "ends"] {
         let why = cluster.dagmar(&["why", target]);
         assert!(why.out.contains("the run is quarantined"), "{why:?}");
@@ -79,6 +82,7 @@ fn a_quarantined_run_waits_and_continues_when_the_quarantine_is_lifted() {
             .out
             .contains("quarantined")
     );
+
     let retried = cluster.dagmar(&["retry", "ends"]);
     assert!(
         retried.err.contains("without `--quarantine ends`"),
@@ -104,6 +108,7 @@ fn a_quarantined_run_can_be_removed_with_its_output() {
         cluster.dagmar(&["logs", "bad/a"]).out,
         "a secret of this run\n"
     );
+
     let has_output = |project: &TestProject| {
         project
             .list("c/output")
@@ -118,6 +123,7 @@ fn a_quarantined_run_can_be_removed_with_its_output() {
                 texts.any(|text| String::from_utf8_lossy(&text).contains("a secret of this run"))
             })
     };
+
     assert!(has_output(&cluster.project));
     assert!(
         cluster
@@ -126,6 +132,7 @@ fn a_quarantined_run_can_be_removed_with_its_output() {
             .contains("bad has not ended")
     );
     assert_eq!(cluster.dagmar(&["cancel", "bad"]).code, Some(0));
+
     cluster.dagmar(&["wait", "bad"]);
     let removed = cluster.dagmar(&["rm", "bad"]);
     assert_eq!(removed.code, Some(0), "{removed:?}");

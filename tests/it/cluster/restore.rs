@@ -40,6 +40,7 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
         output.out, "backed up all live runs to file\n",
         "{output:?}"
     );
+
     // The backup knows nothing of this.
     retry_until_ok(&["worker", "drain", "worker-1", "--undo"]);
     retry_until_ok(&run("later"));
@@ -47,28 +48,33 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     for step in ["stays/before", "ends/before", "ends/after"] {
         retry_until_ok(&["approve", step]);
     }
+
     let is_stored = |run| {
         cluster
             .project
             .contains("d/store/history", run)
             .then_some(())
     };
+
     wait_until("two runs are in the store", || {
         is_stored("ends").and(is_stored("later"))
     });
     for it in ["coordinator-1", "coordinator-2", "coordinator-3"].iter() {
         cluster.destroy(it);
     }
+
     let restore = |data| {
         cluster
             .project
             .dagmar(&["coordinator", "restore", "file", "--data", data])
     };
+
     let refused = restore("d/new");
     assert!(
         refused.err.contains("copy your authority.pem"),
         "{refused:?}"
     );
+
     let output = restore("d/coordinator-1");
     assert!(output.out.contains("with 2 live runs\n"), "{output:?}");
     assert!(
@@ -77,6 +83,7 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
             .contains("stays is paused: pay has `idempotent: false`"),
         "{output:?}"
     );
+
     let refused = restore("d/coordinator-1");
     assert!(refused.err.contains("already has a log"), "{refused:?}");
     cluster.dev(&["start", "coordinator-1"]);
@@ -90,6 +97,7 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     assert!(output.out.contains("1 run live"), "{output:?}");
     assert_eq!(dagmar(&["wait", "ends"]).code, Some(0));
     assert_ne!(dagmar(&run("later")).code, Some(0), "the name is taken");
+
     let output = dagmar(&["show", "stays"]);
     assert!(output.out.contains("paused by a restore"), "{output:?}");
 }
@@ -109,6 +117,7 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
         );
         assert_eq!(output.code, Some(0), "{output:?}");
     };
+
     let markers = || cluster.project.read("ran");
     let is_done = |run| {
         cluster
@@ -117,6 +126,7 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
             .contains("✓ done")
             .then_some(())
     };
+
     cluster.project.write("go", "");
     run("a");
     wait_until("the first run has ended", || is_done("a"));
@@ -125,6 +135,7 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     wait_until("its second step runs", || {
         markers().contains("b two").then_some(())
     });
+
     // A name with `#` is an incomplete file.
     let is_complete = |name: &String| !name.contains('#');
     let backups = || {
@@ -135,6 +146,7 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
             .filter(is_complete)
             .max()
     };
+
     // A backup that is being written may be older than the second step; the one after it is not.
     let back_up = |change: &dyn Fn()| {
         let before = backups();
@@ -143,18 +155,21 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
             (backups() > before).then_some(())
         });
     };
+
     back_up(&|| run("c"));
     back_up(&|| assert_eq!(cluster.dagmar(&["pause", "c"], &first).code, Some(0)));
     let all = ["coordinator-1", "coordinator-2", "coordinator-3"];
     for name in all.iter() {
         cluster.destroy(name);
     }
+
     cluster.project.write("ran", "");
     // If started by mistake, they must not bootstrap an empty cluster, which would overwrite the
     // backups.
     for name in all.iter() {
         cluster.dev(&["start", name]);
     }
+
     let log = || cluster.project.read("d/coordinator-1.log");
     wait_until("they are warned", || {
         log()
@@ -180,6 +195,7 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
             .contains("a coordinator is running in this data directory"),
         "{refused:?}"
     );
+
     for name in all.iter() {
         cluster.destroy(name);
     }
@@ -189,6 +205,7 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
         output.out.contains("only changes made after 20"),
         "{output:?}"
     );
+
     for name in all.iter() {
         cluster.dev(&["start", name]);
     }
@@ -198,6 +215,7 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     cluster.project.write("go", "");
     wait_until("the run has ended", || is_done("b"));
     assert!(!markers().contains("b one"), "a finished step ran again");
+
     is_done("a").expect("what had ended is still there");
     cluster.wait_for_voters(&first);
 }
@@ -211,6 +229,7 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
         "run", "--run-id", "a", "-p", &dir_param, "-p", "name=a", "--detach",
     ];
     assert_eq!(cluster.dagmar(&run, &third).code, Some(0));
+
     wait_until("its second step runs", || {
         cluster.project.read("ran").contains("a two").then_some(())
     });
@@ -222,9 +241,11 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
             .code,
         Some(0)
     );
+
     for name in lost.iter() {
         cluster.destroy(name);
     }
+
     // A call that reaches a leader before it notices that the others are gone does not wait for
     // them.
     let output = cluster.dagmar(&["cluster", "status"], &third);
@@ -237,10 +258,12 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
     let output = cluster.project.dagmar(&recover);
     assert!(output.err.contains("not yet replicated"), "{output:?}");
     assert_ne!(output.code, Some(0));
+
     let output = cluster
         .project
         .dagmar(&[&recover[..], &["--force"]].concat());
     assert!(output.out.contains("with 1 live run\n"), "{output:?}");
+
     cluster.project.write("go", "");
     cluster.dev(&["start", "coordinator-3"]);
     cluster.project.write(
@@ -256,6 +279,7 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
         why.out.contains("a process from before the restore"),
         "{why:?}"
     );
+
     let is_done = || {
         cluster
             .dagmar(&["show", "a"], &third)
@@ -263,12 +287,14 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
             .contains("✓ done")
             .then_some(())
     };
+
     wait_until("the run has ended", is_done);
     assert_eq!(
         cluster.project.read("ran").matches("a one").count(),
         1,
         "a finished step ran again"
     );
+
     for name in lost.iter() {
         cluster.dev(&["start", name]);
     }

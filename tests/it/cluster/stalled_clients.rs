@@ -195,9 +195,11 @@ fn unread_downloads_of_a_viewer_block_no_other_client() {
     let flood = (0..FLOOD).map(|number| grpc.download(with_token(&channels[number % 4], &eve)));
     let flood: Vec<_> = flood.collect();
     assert_success(cluster.dagmar(&["run"]));
+
     let refused = flood.iter().filter_map(|opened| opened.as_ref().err());
     let refused = refused.filter(|status| status.code() == Code::ResourceExhausted);
     assert_eq!(refused.count(), FLOOD - STREAMS_MAX);
+
     let download = |token| grpc.download(with_token(&channels[0], token));
     grpc.drain(download(&anna).expect("the limit is for each caller"))
         .expect("all of it comes");
@@ -212,6 +214,7 @@ fn unread_downloads_of_a_viewer_block_no_other_client() {
             .expect("an answer")
             .starts_with("HTTP/1.1 200")
     );
+
     drop(flood);
     wait_until("the quota is free again", || download(&eve).ok());
 }
@@ -228,6 +231,7 @@ fn stalled_uploads_and_idle_followers_neither_exhaust_nor_leak_threads() {
         let names = tasks.filter_map(|task| fs::read_to_string(task.join("comm")).ok());
         names.filter(|it| it.trim() == name).count()
     };
+
     let followers = (
         grpc.watch(connections[0].clone()),
         grpc.logs(connections[0].clone()),
@@ -244,6 +248,7 @@ fn stalled_uploads_and_idle_followers_neither_exhaust_nor_leak_threads() {
         grpc.runtime
             .spawn(stalled_upload(connections[number % 4].clone()));
     }
+
     wait_until("all uploads have started", || {
         (uploads(&cluster.project) == FLOOD).then_some(())
     });
@@ -260,6 +265,7 @@ fn stalled_streams_time_out_and_idle_ones_do_not() {
     };
     let cluster = Cluster::with_settings(TestProject::with(IDLE_PIPELINE), settings);
     assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
+
     let grpc = GrpcClient::new(&cluster.address);
     let token = cluster.project.read("c/token");
     let connection = with_token(&grpc.connect(), &token);
@@ -267,6 +273,7 @@ fn stalled_streams_time_out_and_idle_ones_do_not() {
     let changes = grpc.watch(connection.clone());
     let logs = grpc.logs(connection.clone());
     let download = grpc.download(connection.clone()).expect("it starts");
+
     // The hash of the blob in base64.
     let digests = json!({ "digests": vec!["B9y20RoDYkgxUTZy/9uE1rFzD1TpCqrORE/jqOqbIWM="; 2_000] })
         .to_string();
@@ -279,6 +286,7 @@ fn stalled_streams_time_out_and_idle_ones_do_not() {
     let mut status = [0; 12];
     over_http.read_exact(&mut status).expect("it starts");
     assert_eq!(&status, b"HTTP/1.1 200");
+
     let refused = grpc
         .block_on(stalled_upload(connection))
         .expect_err("the upload is ended");
@@ -287,6 +295,7 @@ fn stalled_streams_time_out_and_idle_ones_do_not() {
         "{refused:?}"
     );
     assert_eq!(uploads(&cluster.project), 0);
+
     // A write fails once the coordinator has closed the connection.
     wait_until("the unread connection is closed", || {
         over_http.write_all(b"\r\n").err()
@@ -294,6 +303,7 @@ fn stalled_streams_time_out_and_idle_ones_do_not() {
     let ended = grpc.drain(download).expect_err("the download is ended");
     assert_eq!(ended.code(), Code::Unavailable, "{ended:?}");
     assert_success(cluster.dagmar(&["approve", "r/ask"]));
+
     grpc.drain(changes)
         .expect("the stream has waited for the run");
     grpc.drain(logs).expect("the stream has waited for the run");
@@ -306,9 +316,11 @@ fn unread_streams_through_a_follower_block_no_other_forwarded_call() {
     let follower = address_of(&cluster, "follower");
     let dagmar = |line: &[&str]| cluster.dagmar(line, &follower);
     assert_success(dagmar(&["run", "--run-id", "r"]));
+
     let [eve, anna] = ["eve", "anna"].map(|name| create_viewer_token(dagmar, name));
     let grpc = GrpcClient::new(&follower);
     let channel = grpc.connect();
+
     // Four on each connection to the leader, which is more than its default window.
     let _unread: Vec<_> = (0..64)
         .map(|_| grpc.logs(with_token(&channel, &eve)))

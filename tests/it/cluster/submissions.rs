@@ -54,6 +54,7 @@ fn the_coordinator_records_the_authenticated_submitter_of_each_generation() {
     });
     let response = call(&cluster, "RunService/SubmitRun", &request);
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+
     cluster.dagmar(&["wait", "r"]);
     let user = stdout_of(&Command::new("id").arg("-un").output().unwrap());
     assert_eq!(submitter(), json!({"name": user.trim(), "role": null}));
@@ -73,6 +74,7 @@ fn the_working_tree_never_replaces_the_code_of_another_user() {
     let cluster = Cluster::with("steps: {a: {command: sh a.sh}}");
     cluster.project.write("a.sh", "exit 1");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     cluster.project.write("a.sh", "exit 0");
     join(&cluster, "operator");
     // Retrying a run does not make it one's own.

@@ -28,11 +28,13 @@ fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
             .expect("any socket can do that");
         socket
     };
+
     let start = |name: &str, arguments: &[&str]| {
         let mut command = project.command(arguments);
         command.env("NOTIFY_SOCKET", project.path(name));
         command.spawn().expect("the program starts")
     };
+
     let coordinator_socket = socket("over");
     let worker_socket = socket("under");
     let mut coordinator = start(
@@ -45,6 +47,7 @@ fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
         std::net::TcpStream::connect(address.trim()).is_ok(),
         "ready means that it listens"
     );
+
     let token = ["--token-file", "c/token"];
     let join = ["worker", "--data", "w", "--join", address.trim()];
     let mut worker = start("under", &[&join[..], &token].concat());
@@ -73,6 +76,7 @@ fn shipped_workers_run_steps_as_a_separate_user() {
         "{unit}"
     );
     assert!(read("systemd/dagmar.sysusers").contains("\nu dagmar-task "));
+
     let role = read("ansible/roles/dagmar/tasks/worker.yml");
     assert!(
         role.contains("dagmar_user: dagmar-task") && role.contains("owner: root"),

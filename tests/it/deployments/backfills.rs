@@ -32,6 +32,7 @@ fn a_backfill_selects_partitions_and_steps() {
         1,
         &[&format!("dagmar backfill daily {RANGE} --failed")],
     );
+
     let expected = [
         "extract 2026-01-01",
         "load 2026-01-01",

@@ -24,13 +24,16 @@ fn a_run_waits_for_the_success_of_all_upstream_pipelines() {
     let it = Deployer::new();
     let both = "on: {success: [a, b]}\nsteps: {a: {command: 'echo both >> DIR/log'}}";
     assert_ne!(it.deploy("both", both, &[])["warnings"], json!([]));
+
     it.deploy("a", NO_OP, &[]);
     it.deploy("b", NO_OP, &[]);
     assert_success(it.dagmar("run a"));
+
     let waiting = it.json("pipeline show both");
     assert_has_no_runs(&waiting);
     assert_eq!(waiting["waiting_for"], json!(["b"]));
     assert_success(it.dagmar("run b"));
+
     it.wait_for("both", has_succeeded);
     assert_eq!(it.take_log(), ["both"]);
 
@@ -53,6 +56,7 @@ fn with_partitions_the_conditions_hold_for_each_partition_once() {
     it.deploy("both", &format!("{DAILY}{both}"), &[]);
     assert_success(it.dagmar("run a -p day=2026-01-01"));
     assert_success(it.dagmar("run b -p day=2026-01-02"));
+
     let range = "both --partitions 2026-01-01..2026-01-03";
     let waiting = it.json(&format!("pipeline show {range}"));
     assert_eq!(
@@ -90,6 +94,7 @@ fn max_runs_queues_runs_in_order() {
     for run in runs {
         assert_success(it.dagmar(&format!("run single --detach --run-id {run}")));
     }
+
     for (index, run) in runs.into_iter().enumerate() {
         let shown = it.json("pipeline show single");
         assert_eq!(shown["active_runs"], json!([run]));

@@ -46,6 +46,7 @@ fn versions_keep_their_code_and_parameters() {
     it.checkout.write("code.txt", "new");
     assert_eq!(it.deploy("etl", ETL, &["--dry-run"])["is_changed"], true);
     assert_eq!(it.json("pipeline ls")[0]["version"], 1);
+
     let second = it.deploy("etl", ETL, &[]);
     assert_eq!(
         second["kept_parameters"],
@@ -69,6 +70,7 @@ fn versions_keep_their_code_and_parameters() {
     assert_eq!(run("run etl --run-id last"), ["old prod 5"]);
     assert_eq!(run("run etl -p rows=8 --run-id eight"), ["old prod 8"]);
     assert_eq!(run("run --from eight -p target=qa"), ["old qa 8"]);
+
     let shown = it.dagmar("pipeline show etl").out;
     assert!(
         shown.contains("1 (current)") && shown.contains("target=prod"),
@@ -127,6 +129,7 @@ fn a_run_starts_by_name_and_once_for_each_key() {
         2,
         &["--step does not apply"],
     );
+
     it.cluster.project.write("values.yaml", "who: 'Ada L.'");
     assert_success(it.dagmar("run greet --params values.yaml"));
     assert_eq!(it.take_log(), ["Ada L."]);
@@ -142,9 +145,11 @@ fn a_run_starts_by_name_and_once_for_each_key() {
         );
         std::io::read_to_string(stream).unwrap()
     };
+
     let responses = [call(), call()];
     let repeated = it.json("run greet -p who=hook --idempotency-key k --detach");
     assert_eq!(repeated["is_duplicate"], true);
+
     let run = repeated["run_id"].as_str().unwrap();
     assert!(
         responses.iter().all(|response| response.contains(run)),
@@ -177,6 +182,7 @@ fn a_retry_keeps_the_version_and_the_partition() {
     let version = |command: &str| format!("{DAILY}steps: {{a: {{command: '{command}'}}}}");
     it.deploy("daily", &version("echo one $day >> DIR/log; false"), &[]);
     assert_exit(it.dagmar("run daily -p day=2026-01-06"), 1, &[]);
+
     it.deploy("daily", &version("echo two $day >> DIR/log"), &[]);
     // Not even in the checkout does the retry use the working tree.
     assert_exit(it.in_checkout(&["retry", "daily-2026-01-06"]), 1, &[]);
@@ -185,6 +191,7 @@ fn a_retry_keeps_the_version_and_the_partition() {
         it.take_log(),
         ["one 2026-01-06", "one 2026-01-06", "two 2026-01-06"]
     );
+
     let shown = it.json("pipeline show daily --partitions 2026-01-06");
     assert_eq!(shown["partitions"][0]["state"], "succeeded");
     assert_eq!(shown["partitions"][0]["run"]["version"], 2);
@@ -195,6 +202,7 @@ fn without_a_coordinator_a_file_runs_once_and_the_rest_says_what_it_needs() {
     let project = TestProject::with("on: {success: up}\nsteps: {a: {command: echo ran >> log}}");
     assert_success(project.dagmar(&["run"]));
     assert_eq!(project.read("log"), "ran\n");
+
     for line in [
         "deploy",
         "pipeline ls",
@@ -205,6 +213,7 @@ fn without_a_coordinator_a_file_runs_once_and_the_rest_says_what_it_needs() {
         let output = project.dagmar(&line.split(' ').collect::<Vec<_>>());
         assert_exit(output, 2, &["needs a coordinator", "dagmar dev"]);
     }
+
     assert_exit(
         project.dagmar(&["run", "--idempotency-key", "k"]),
         2,

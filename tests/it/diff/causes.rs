@@ -66,6 +66,7 @@ fn check(cases: &[Case], options: &[&str]) {
             Edit(old, new) => project.write("pipeline.yaml", &pipeline.replacen(old, new, 1)),
             Variable | Nothing => {}
         }
+
         run(
             &project,
             "two",
@@ -79,6 +80,7 @@ fn check(cases: &[Case], options: &[&str]) {
         for (name, _) in files.iter() {
             fs::remove_file(project.path(name));
         }
+
         if let Write(name, _) = change {
             project.write(name, "written afterwards");
         }
@@ -322,6 +324,7 @@ fn the_text_diff_comes_from_the_records() {
                 Some(0)
             );
         }
+
         assert_eq!(
             target.dagmar(&["run", "--run-id", "untraced"]).code,
             Some(0)
@@ -382,6 +385,7 @@ fn files_and_programs_outside_the_project_are_causes() {
         outside.write("data.csv", rows);
         run(&project, name, "", &["--trace"]);
     }
+
     let diff = diff_json(&project);
     let kinds = [0, 1].map(|index| &diff["causes"][index]["kind"]);
     assert_eq!(
@@ -402,6 +406,7 @@ fn credential_files_are_named_and_never_shown() {
             project.write("key.txt", &format!("-----BEGIN PRIVATE KEY-----\n{word}\n"));
             run(&project, name, "", options);
         }
+
         let diff = diff_json(&project);
         assert!(!diff.to_string().contains("hunter"), "{diff}");
         if !options.is_empty() {
@@ -424,6 +429,7 @@ fn inputs_that_differ_are_listed_when_the_results_are_the_same() {
         project.write("s.sh", script);
         run(&project, name, "", &["--trace"]);
     }
+
     let diff = project.dagmar(&["diff", "one", "two"]);
     let expected =
         "one and two have the same results\n\ninputs that differ\n  file s.sh  changed\n";
@@ -452,6 +458,7 @@ fn an_upgraded_package_is_one_line_and_an_unused_one_is_unrelated() {
         run(&project, name, "", &["--trace"]);
         fs::remove_dir_all(project.path("site-packages")).expect("it is ours");
     }
+
     let diff = project.dagmar(&["diff", "one", "two"]).out;
     assert!(
         diff.contains("\ncaused by\n  package tiny  1.0 → 1.1\n\na\n"),

@@ -17,6 +17,7 @@ steps:
         let run = project.dagmar(&["run", "--run-id", run, "--tag", "sweep", "-p", &parameter]);
         assert_eq!(run.code, Some(0), "{run:?}");
     }
+
     let table = "\
 RUN  STEP       STATUS  rate  loss          score
 one  fit, test  done    0.5   0.5   (of 2)  0.5
@@ -35,6 +36,7 @@ two  fit, test  done    0.25  0.25  (of 2)  0.25
             .count(),
         3
     );
+
     let svg = project.dagmar(&["metrics", "-o", "svg"]).out;
     assert!(svg.contains("<title>two: 0.25 at 2</title>"), "{svg}");
     let refused = project.dagmar(&["metrics", "--tag", "other"]);

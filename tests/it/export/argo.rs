@@ -24,6 +24,7 @@ fn assert_same_as_local(pipeline: &str, parameters: &[(&str, &str)]) -> Phase {
         "{pods:#?}\n{}",
         local.err
     );
+
     compare_run_logs(&project, pods.len() - 1, &format!("{pods:#?}"));
     phase
 }
@@ -97,6 +98,7 @@ steps:
     let mut controller =
         FakeArgoController::submit(&project, "workflow.yaml", "r", &[("mark", &mark)]);
     assert_eq!(controller.run(), Phase::Succeeded, "{:#?}", controller.pods);
+
     let names: Vec<&str> = controller
         .pods
         .iter()
@@ -119,6 +121,7 @@ steps:
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     controller.failing_pods.push("b".to_owned());
     assert_eq!(controller.run(), Phase::Failed);
+
     let (_, end) = controller.pods.last().expect("the end has run");
     assert_eq!(end.code, Some(3), "{end:?}");
     let mut show = project.command(&["show", "r"]);
@@ -131,6 +134,7 @@ steps:
         shown.contains("the workflow was stopped, or a pod could not start"),
         "{shown}"
     );
+
     let state = |step: &str| {
         shown
             .lines()
@@ -138,6 +142,7 @@ steps:
             .unwrap_or_default()
             .to_owned()
     };
+
     assert!(
         state("b ").contains("cancelled") && state("clean ").contains("done"),
         "{shown}"
@@ -160,6 +165,7 @@ steps:
     export(&project);
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
+
     let fetched = project.dagmar(&["import", "-c", "argo.yaml"]);
     assert_eq!(
         (fetched.code, fetched.out.as_str()),
@@ -168,6 +174,7 @@ steps:
         fetched.err
     );
     assert_eq!(project.dagmar(&["import", "-c", "argo.yaml"]).out, "");
+
     project.remove("broken");
     let retried = project.dagmar(&["retry", "r", "pipeline.yaml", "-c", "argo.yaml"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
@@ -200,6 +207,7 @@ steps:
     controller.secrets = [("s/k".to_owned(), "canary-12345".to_owned())].into();
     assert_eq!(controller.run(), Phase::Succeeded);
     assert_eq!(project.dagmar(&["import", "-c", "argo.yaml"]).out, "r\n");
+
     let warning = "dagmar: `x` contains a secret, which later steps will see as ***\n";
     let greeting = "Hello {{workflow.name}} with ***\n";
     assert_eq!(
@@ -229,9 +237,11 @@ steps:
     export(&project);
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
+
     let laptop = TestProject::new();
     let store = format!("file://{}", project.path(".store").display());
     assert_eq!(laptop.dagmar(&["import", &store]).out, "r\n");
+
     drop(project);
     let mut retry = laptop.command(&["retry", "r"]);
     let retried = retry
@@ -279,9 +289,11 @@ steps:
     );
     export(&project);
     assert!(project.read("workflow.yaml").contains("image: mail"));
+
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     controller.secrets = [("s/k".to_owned(), "canary".to_owned())].into();
     assert_eq!(controller.run(), Phase::Failed);
+
     project.dagmar(&["import", "-c", "argo.yaml"]);
     let output = ["r/a", "r/tell"].map(|step| project.dagmar(&["logs", step]).out);
     assert_eq!(output, ["began\n", "6\n"], "{:#?}", controller.pods);
@@ -350,6 +362,7 @@ steps:
     ]
     .into();
     assert_eq!(controller.run(), Phase::Failed);
+
     project.dagmar(&["import", "-c", "argo.yaml"]);
     let [trace, other] = ["r/a", "r/b"].map(|step| project.dagmar(&["logs", step]).out);
     assert!(trace.starts_with("00-"), "{trace}");

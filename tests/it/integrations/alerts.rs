@@ -29,6 +29,7 @@ fn a_deployed_pipeline_alerts_of_its_failure_and_its_recovery() {
     let cluster = cluster_with_config(TestProject::with(FAILS_UNLESS_FIXED), &config, &[]);
     assert_eq!(cluster.dagmar(&["deploy", "pipeline.yaml"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["run", "nightly"]).code, Some(1));
+
     let alert = body(&server.wait_for(&[r#""event":"failure""#]));
     assert_eq!(
         (&alert["pipeline"], &alert["version"]),
@@ -38,6 +39,7 @@ fn a_deployed_pipeline_alerts_of_its_failure_and_its_recovery() {
         (&alert["step"], &alert["error"]),
         (&"load".into(), &"no <table>".into())
     );
+
     let run = alert["run"]["run_id"]
         .as_str()
         .expect("the alert names its run");
@@ -65,6 +67,7 @@ fn an_undelivered_alert_survives_the_archive_of_its_run_and_a_restart() {
     let project = TestProject::with(FAILS_UNLESS_FIXED);
     let mut cluster = cluster_with_config(project, "notifier.team = 'http://127.0.0.1:1'", &[]);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     // This waits until the run has left the state.
     assert_eq!(cluster.dagmar(&["rm", "r", "--dry-run"]).code, Some(0));
     Cluster::kill(&mut cluster.coordinator);

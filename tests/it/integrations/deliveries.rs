@@ -27,6 +27,7 @@ fn silent_destinations_delay_no_other() {
         "run_log_store: {{type: database, url: 'postgres://me@{silent}/runs'}}\n\
          notifier: {{type: webhook, url: 'http://{silent}/hook'}}"
     );
+
     // In one queue, the deadlines of these would add up to more than a test waits.
     for run in ["a", "b", "c", "d", "e"] {
         let output = submit(&cluster, run, &services);
@@ -60,6 +61,7 @@ fn a_failure_is_announced_while_the_store_is_down() {
         server.url
     );
     cluster.project.write("services.yaml", &services);
+
     // Uploads of archives fail, and everything else works.
     let history = cluster.project.path("d/store/history");
     wait_until("a file is in the way", || {
@@ -76,6 +78,7 @@ fn a_failure_is_announced_while_the_store_is_down() {
         cluster.dagmar(&["approve", run, "--reject"], &on);
         server.wait_for(&[&format!("{run} failed"), r#""failed":["gate"]"#]);
     }
+
     cluster.project.remove("d/store/history");
     let is_uploaded = |run| cluster.project.contains("d/store/history", run);
     wait_until("both are uploaded", || {
@@ -98,13 +101,16 @@ fn a_run_that_cannot_be_archived_is_announced_once_also_after_a_restart() {
     );
     cluster.project.write("c/history", "no directory");
     assert_eq!(submit(&cluster, "first", "").code, Some(0));
+
     server.wait_for(&["first done"]);
     // One queue delivers in order, and records a delivery before it starts the next.
     assert_eq!(submit(&cluster, "second", "").code, Some(0));
+
     server.wait_for(&["second done"]);
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     assert_eq!(submit(&cluster, "third", "").code, Some(0));
+
     server.wait_for(&["third done"]);
     assert_eq!(server.matching(&["first done"]).len(), 1);
 }

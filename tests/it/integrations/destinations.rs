@@ -72,6 +72,7 @@ fn serve(connection: TcpStream, recorded: &Mutex<Vec<String>>) -> std::io::Resul
     } else {
         "200 OK"
     };
+
     recorded
         .lock()
         .expect("not poisoned")
@@ -192,6 +193,7 @@ fn invalid_urls_and_headers_in_variables_fail_only_their_delivery() {
         output.status.success() && err.contains("invalid port number"),
         "{output:?}"
     );
+
     let output = project.dagmar(&["coordinator", "--notify", "http://127.0.0.1:80800"]);
     assert!(
         output.code == Some(2) && output.err.contains("invalid port number"),
@@ -218,11 +220,13 @@ fn by_default_a_run_cannot_use_the_rights_of_the_coordinator() {
     ] {
         assert_refused(&cluster, &context, "does not allow");
     }
+
     assert_refused(
         &cluster,
         &json!({"notifier": {"target": {"name": "team"}}}),
         "unknown notifier `team`",
     );
+
     let output = submit(
         &cluster,
         "r",
@@ -248,6 +252,7 @@ fn a_local_run_that_is_sent_to_a_cluster_is_checked_too() {
             .code,
         Some(1)
     );
+
     let output = cluster.project.dagmar(&["send", "r", &cluster.address]);
     assert!(
         output.code == Some(4) && output.err.contains("does not allow"),
@@ -282,6 +287,7 @@ fn a_run_selects_what_the_operator_has_defined() {
             .wait_for(&["POST /chat.example.com/", "r done"])
             .contains(TOKEN.1)
     );
+
     server.wait_for(&[
         "/mlflow.example.com/api/2.0/mlflow/runs/update",
         "Bearer daemon-secret",
@@ -299,6 +305,7 @@ fn a_run_selects_what_the_operator_has_defined() {
         submit(&cluster, "s", "notifier: {name: mail}").code,
         Some(0)
     );
+
     wait_until("the program was notified", || {
         cluster.project.read("mail").find("s done")
     });
@@ -325,12 +332,14 @@ fn an_allowed_url_gets_no_credentials_and_no_redirects() {
         let context = json!({"notifier": {"target": {"url": format!("{url}{path}")}}});
         assert_refused(&cluster, &context, "notifier");
     }
+
     let tracker = format!("experiment_tracker: {{type: mlflow, server_url: '{url}/lab'}}");
     let notifier = format!("notifier: {{type: webhook, url: '{url}/moved'}}");
     assert_eq!(
         submit(&cluster, "r", &format!("{tracker}\n{notifier}")).code,
         Some(0)
     );
+
     server.wait_for(&["runs/update"]);
     wait_until("the webhook is tried again", || {
         server.matching(&["POST /moved"]).get(1).cloned()
@@ -355,12 +364,14 @@ fn deliveries_and_retries_use_the_current_rules() {
     let database = "run_log_store: {type: database, url: 'sqlite:runs.db'}";
     let services = format!("{database}\nnotifier: {{type: webhook, url: '{url}/run'}}");
     assert_eq!(submit(&cluster, "r", &services).code, Some(0));
+
     server.wait_for(&["POST /run", "approval.requested"]);
     Cluster::kill(&mut cluster.coordinator);
     cluster.project.write("coordinator.toml", &notify);
     cluster.start_coordinator();
     cluster.dagmar(&["cancel", "r"]);
     server.wait_for(&["POST /operator", "run.ended"]);
+
     // A retry waits for the archive, so the deliveries have been decided when it returns.
     let output = cluster.dagmar(&["retry", "r"]);
     assert!(

@@ -39,6 +39,7 @@ fn webhook(statuses: &'static [&str]) -> (String, Receiver<Json>) {
                 length = found.and_then(Result::ok).unwrap_or(length);
                 line.clear();
             }
+
             let mut body = vec![0; length];
             connection.read_exact(&mut body).expect("the body comes");
             let _ = sender.send(serde_json::from_slice(&body).expect("it is JSON"));
@@ -47,6 +48,7 @@ fn webhook(statuses: &'static [&str]) -> (String, Receiver<Json>) {
                 .or(statuses.last())
                 .expect("there is one");
             let response = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\nok");
+
             // The client may have been killed.
             let _ = connection.get_mut().write_all(response.as_bytes());
         }
@@ -70,9 +72,11 @@ fn a_webhook_is_notified_of_a_failed_run() {
             .output()
             .expect("the program starts")
     };
+
     project.write("fine.yaml", "steps: {fine: {command: 'true'}}");
     assert!(run("well", &["fine.yaml"]).status.success());
     assert_eq!(run("r", &[]).status.code(), Some(1));
+
     let body = bodies
         .try_recv()
         .expect("delivered before the command exits");
@@ -84,6 +88,7 @@ fn a_webhook_is_notified_of_a_failed_run() {
         (&body["run"]["status"], &body["failed"][0]),
         (&"FAIL".into(), &"load".into())
     );
+
     let text = body["text"].as_str().expect("there is a text");
     assert!(
         text.starts_with("r failed after ") && text.ends_with(": load"),
@@ -113,6 +118,7 @@ fn a_webhook_is_notified_of_a_pending_approval() {
         cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code,
         Some(0)
     );
+
     let body = bodies.recv().expect("a notification arrives");
     assert_eq!(
         (&body["event"], &body["step"]),
@@ -122,6 +128,7 @@ fn a_webhook_is_notified_of_a_pending_approval() {
         body["text"],
         "r is waiting for approval: Ship it? (dagmar approve r/sure)"
     );
+
     // One queue delivers in order, and records a delivery before it starts the next.
     assert_eq!(
         cluster.dagmar(&["run", "--run-id", "s", "--detach"]).code,
@@ -131,9 +138,11 @@ fn a_webhook_is_notified_of_a_pending_approval() {
         bodies.recv().expect("a notification arrives")["run"]["run_id"],
         "s"
     );
+
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     assert_eq!(cluster.dagmar(&["approve", "r"]).code, Some(0));
+
     // The restarted coordinator does not repeat the first notification.
     let next = bodies.iter().find(|body| body["run"]["run_id"] == "r");
     assert_eq!(next.expect("a notification arrives")["event"], "run.ended");
@@ -153,12 +162,14 @@ fn a_collector_gets_the_trace_of_a_run() {
         command.output().expect("the program starts").status.code(),
         Some(1)
     );
+
     let body = bodies
         .try_recv()
         .expect("delivered before the command exits");
     let body = &body["resourceSpans"][0];
     let team = body["resource"]["attributes"][1].to_string();
     assert!(team.contains("team") && team.contains("a b"), "{team}");
+
     let spans = body["scopeSpans"][0]["spans"]
         .as_array()
         .expect("there are spans");
@@ -172,6 +183,7 @@ fn a_collector_gets_the_trace_of_a_run() {
     assert!(is_below("each", "pipeline.yaml") && is_below("say", "pipeline.yaml"));
     assert_eq!(named("each[0].work")["status"]["code"], 1);
     assert_eq!(named("each[1].work")["status"]["message"], "exit 1");
+
     let say = named("say");
     let trace = say["traceId"].as_str();
     let span = say["spanId"].as_str();
@@ -182,6 +194,7 @@ fn a_collector_gets_the_trace_of_a_run() {
         command.output().expect("the program starts").status.code(),
         Some(1)
     );
+
     let other = bodies.try_recv().expect("the second trace is delivered");
     assert_ne!(
         other["resourceSpans"][0]["scopeSpans"][0]["spans"][0]["traceId"],
@@ -269,6 +282,7 @@ fn a_program_is_notified_of_every_run_even_if_the_tracker_is_down() {
         .env("DIR", project.path(""))
         .output();
     assert_eq!(output.expect("the program starts").status.code(), Some(1));
+
     let body: Json = serde_json::from_str(&project.read("notice")).expect("it is JSON");
     assert_eq!(body["params"]["run"]["run_id"], "r");
 }

@@ -41,6 +41,7 @@ fn wait_for_runs(cluster: &Cluster, count: usize) -> Vec<Json> {
             .map(str::to_owned)
             .collect::<Vec<_>>()
     };
+
     wait_until("the runs have succeeded", || {
         (ids(&["ls", "-q", "--state", "done"]).len() >= count).then_some(())
     });
@@ -62,6 +63,7 @@ fn each_new_object_starts_one_run_across_a_restart() {
              steps: {{a: {{command: 'test -n \"$object\"'}}}}"
         )
     };
+
     cluster.project.write("p.yaml", &pipeline("file:///etc"));
     let deploy = || cluster.dagmar(&["deploy", "p.yaml"]);
     assert_fails_with(deploy, "may not list file:///etc", "--allow-input");
@@ -74,6 +76,7 @@ fn each_new_object_starts_one_run_across_a_restart() {
         "is empty",
         "URL",
     );
+
     put(&inbox, "first");
     wait_for_runs(&cluster, 1);
     Cluster::kill(&mut cluster.coordinator);
@@ -87,6 +90,7 @@ fn each_new_object_starts_one_run_across_a_restart() {
         .collect();
     let expected = ["first", "sub/second"].map(|name| format!("{url}/{name}"));
     assert_eq!(objects, expected.each_ref().map(|url| Some(url.as_str())));
+
     let shown = cluster
         .dagmar(&["show", runs[0]["run_id"].as_str().unwrap()])
         .out;
@@ -108,12 +112,14 @@ fn an_object_starts_the_partition_in_its_key() {
     );
     cluster.project.write("p.yaml", &pipeline);
     assert_success(cluster.dagmar(&["deploy", "p.yaml"]));
+
     for name in ["other/a", "2020-02-29/a", "2020-02-29/b"] {
         put(&inbox, name);
     }
     let [run] = &wait_for_runs(&cluster, 1)[..] else {
         panic!("a partition starts once")
     };
+
     assert_eq!(run["partition"]["key"], "2020-02-29");
     assert_eq!(run["deployment"]["trigger"], "object");
     let listed = cluster.dagmar(&["ls", "-o", "json"]).out;
@@ -131,6 +137,7 @@ fn a_queued_run_names_the_run_that_it_waits_for() {
             .trim()
             .to_owned()
     };
+
     let first = start();
     let second = start();
     assert_eq!(
@@ -140,11 +147,13 @@ fn a_queued_run_names_the_run_that_it_waits_for() {
             .trim(),
         second
     );
+
     let why = cluster.dagmar(&["why", &second]).out;
     assert!(
         why.contains("`max_runs: 1`") && why.contains(&format!("{first} is active")),
         "{why}"
     );
+
     let waited = cluster.dagmar(&["wait", &second, "--timeout", "1s"]).err;
     assert!(waited.contains(&format!("{second} is queued")), "{waited}");
 

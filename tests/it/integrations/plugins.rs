@@ -86,6 +86,7 @@ fn the_guide_starts_with_a_working_plugin() {
     let project = TestProject::new();
     let plugin = block("plugin-source");
     assert_eq!(plugin, example_file("dagmar-logfile"));
+
     fs::create_dir(project.path("bin")).expect("the project is writable");
     project.write("bin/dagmar-logfile", &plugin);
     project.write("services.yaml", &block("plugin-config"));
@@ -164,10 +165,12 @@ fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
             "{refused:?}"
         );
     }
+
     let named = block("plugin-selection");
     let submitted = submit(&cluster, "r", &(named + &on_workers.join("\n")));
     assert_eq!(submitted.code, Some(0), "{submitted:?}");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+
     wait_until("the output has arrived", || {
         (cluster.dagmar(&["logs", "r/report"]).out == "niceness 19, token ***\n").then_some(())
     });
@@ -241,6 +244,7 @@ print(json.dumps({"protocol": 1, "result": {"command": request["params"]["comman
     );
     let output = run(&project);
     assert_eq!(output.code, Some(0), "{output:?}");
+
     let mut request: Json = serde_json::from_str(&project.read("write.json")).expect("it is JSON");
     assert_eq!(request["params"]["command"].take()[0], "/bin/sh");
     let variables = request["params"]["variables"].take().to_string();
@@ -248,12 +252,14 @@ print(json.dumps({"protocol": 1, "result": {"command": request["params"]["comman
         variables.contains("\"COLOR\"") && !variables.contains("\"PATH\""),
         "{variables}"
     );
+
     let directory = request["params"]["directory"].take();
     assert!(
         Path::new(directory.as_str().expect("it is text"))
             .join("write.json")
             .exists()
     );
+
     let expected = json!({
         "protocol": 1, "kind": "executor", "operation": "prepare", "config": {"a": 1, "b": [true]},
         "params": {

@@ -25,6 +25,7 @@ fn cron_runs_a_pipeline_if_systemd_is_unavailable() {
         "{}",
         missing.err
     );
+
     project.write("tab", "5 5 * * * other\n");
     for city in ["city=Rome", "city=Oslo"] {
         let output = dagmar(
@@ -38,16 +39,19 @@ fn cron_runs_a_pipeline_if_systemd_is_unavailable() {
             output.out
         );
     }
+
     let table = project.read("tab");
     let [other, line] = table.lines().collect::<Vec<_>>()[..] else {
         panic!("{table}")
     };
     assert_eq!(other, "5 5 * * * other");
+
     let command = line
         .strip_prefix("0 6 * * 1-5 ")
         .expect("these are the times");
     run_like_cron(&project, command);
     assert_eq!(project.read("told"), "Oslo\nhelped\n");
+
     let ls = dagmar(&project, &["schedule", "ls"]);
     assert!(
         ls.out.contains("pipeline-") && ls.out.contains("✓ done"),
@@ -91,12 +95,14 @@ fn with_a_time_zone_the_command_checks_whether_it_is_due() {
     let project = project(pipeline, &[("crontab", CRONTAB), no_systemd]);
     let output = dagmar(&project, &["schedule", "install"]);
     assert_eq!(output.code, Some(0), "{}", output.err);
+
     let table = project.read("tab");
     let command = table
         .trim_end()
         .strip_prefix("* * * * * ")
         .expect("cron asks in each minute");
     assert!(command.ends_with(" --if-due"), "{command}");
+
     run_like_cron(&project, command);
     assert_eq!(project.read("told"), "ran\n");
 }
@@ -113,6 +119,7 @@ fn an_invalid_schedule_is_a_pipeline_error() {
         "{}",
         lint.err
     );
+
     project.write("pipeline.yaml", "steps: {a: {type: stub}}\n");
     let output = dagmar(&project, &["schedule", "install"]);
     assert!(
@@ -139,6 +146,7 @@ steps: {tell: {command: 'echo $month $DAGMAR_SCHEDULED_TIME > told'}}
         "{fixed:?}"
     );
     assert_eq!(dagmar(&project, &["schedule", "install"]).code, Some(0));
+
     let table = project.read("tab");
     let name = table
         .split_whitespace()

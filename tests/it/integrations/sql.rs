@@ -16,6 +16,7 @@ fn sqlite_gets_the_tables_of_each_run() {
     let run = project.dagmar(&["run", "-c", "config.yaml", "--run-id", "r"]);
     assert_eq!(run.code, Some(1));
     assert!(!run.err.contains("warning"), "{}", run.err);
+
     let query = |sql: &str| {
         let script = "
 import sqlite3, sys
@@ -27,6 +28,7 @@ for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')
             .trim_end()
             .to_owned()
     };
+
     for round in 1..=2 {
         for (sql, expected) in QUERIES {
             let expected = if round == 2 {
@@ -66,6 +68,7 @@ fn a_run_missed_during_a_database_outage_is_added_with_the_next_one() {
             result.err
         );
     }
+
     fs::create_dir(project.path("away")).expect("the directory is writable");
     assert!(!run("third").err.contains("warning"));
     let script = "

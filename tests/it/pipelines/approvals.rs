@@ -38,6 +38,7 @@ fn a_run_continues_when_its_step_is_approved() {
             .out
             .contains("dagmar approve r/sure")
     );
+
     wait_until("`ls` shows it", || {
         project
             .dagmar(&["ls"])
@@ -48,11 +49,13 @@ fn a_run_continues_when_its_step_is_approved() {
     let wrong = project.dagmar(&["approve", "r/build"]);
     assert_eq!(wrong.code, Some(7), "{wrong:?}");
     assert!(wrong.err.contains("dagmar approve r/sure"), "{wrong:?}");
+
     let approved = project.dagmar(&["approve", "r", "-m", "looks good"]);
     assert_eq!(approved.out, "approved r/sure\n", "{approved:?}");
     let ended = run.wait();
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert!(ended.err.contains("WAITING"), "{ended:?}");
+
     let shown = project.dagmar(&["show", "r"]).out;
     assert!(
         shown.contains("approved") && shown.contains("looks good"),
@@ -82,6 +85,7 @@ fn an_approval_outlives_the_coordinator_of_a_cluster() {
         cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code,
         Some(0)
     );
+
     let wait_for_approval_request = |cluster: &Cluster| {
         wait_until("the run waits", || {
             cluster
@@ -91,6 +95,7 @@ fn an_approval_outlives_the_coordinator_of_a_cluster() {
                 .then_some(())
         });
     };
+
     wait_for_approval_request(&cluster);
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();

@@ -43,6 +43,7 @@ fn a_task_sees_exactly_the_values_in_with() {
         assert_success(dagmar(&["run", "--run-id", "r"]));
         assert_eq!(dagmar(&["logs", "r/nothing"]).out, "{}\n");
         assert_eq!(dagmar(&["logs", "r/each[1].show"]).out, LIMA);
+
         let log: serde_json::Value =
             serde_json::from_str(&dagmar(&["show", "r", "-o", "json"]).out).unwrap();
         let step = &log["steps"]["each"]["branches"]["each.1"]["steps"]["each.1.show"];
@@ -95,6 +96,7 @@ steps:
             .unwrap()
             .len()
     };
+
     assert_eq!(run("r", &[]), 1);
     assert_eq!(run("same", &["--use-cached", "r", "-p", "unused=2"]), 0);
     assert_eq!(run("other", &["--use-cached", "r", "-p", "used=2"]), 1);

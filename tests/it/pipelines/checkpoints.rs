@@ -54,6 +54,7 @@ steps:
     );
     let run = project.dagmar(&["run", "--isolated", "--run-id", "r", "-p", "version=old"]);
     assert_eq!(run.code, Some(1));
+
     let retried = project.dagmar(&["retry", "r", "-p", "version=new"]);
     assert_eq!(retried.code, Some(1), "the step starts afresh");
     project.write("edited.txt", "");
@@ -78,6 +79,7 @@ steps:
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let started = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir_param]);
     assert_eq!(started.code, Some(0), "{started:?}");
+
     wait_until("its folder is stored", || {
         (cluster.project.list("c/progress").len() == 1).then_some(())
     });
@@ -86,6 +88,7 @@ steps:
     let other = cluster.spawn_worker(&["--data", "o", "--name", "other"]);
     let first = workers[0]["name"].as_str().expect("a worker has a name");
     assert_eq!(cluster.dagmar(&["worker", "remove", first]).code, Some(0));
+
     Cluster::kill(&mut cluster.worker);
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
@@ -95,6 +98,7 @@ steps:
         Vec::<String>::new(),
         "it has succeeded"
     );
+
     other.signal(Signal::KILL);
     other.wait();
 }

@@ -41,12 +41,14 @@ fn run_logs_and_artifacts_are_copied_to_where_scripts_expect_them() {
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(project.read("kept/files/r/city.txt"), "Oslo\n");
     assert_eq!(project.read("kept/files/r/tell.execution.log"), "told\n");
+
     let mut second = Command::new("grep");
     second
         .args(["-rx", "told", ".dagmar/catalog"])
         .current_dir(project.path(""));
     let found = second.output().expect("grep starts");
     assert_eq!(found.status.code(), Some(1), "no second copy: {found:?}");
+
     let log: Json =
         serde_json::from_str(&project.read(".run_log_store/r.json")).expect("it is JSON");
     assert_eq!(
@@ -72,6 +74,7 @@ fn run_logs_and_artifacts_are_copied_to_where_scripts_expect_them() {
             check.err
         );
     }
+
     let nowhere = project.dagmar(&["run", "-c", "prod.yaml"]);
     assert_eq!(
         (nowhere.code, nowhere.out.as_str()),
@@ -126,6 +129,7 @@ fn magnus_and_runnable_variables_select_the_files_and_the_run_id() {
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(project.list("logs"), ["nightly.json"]);
     assert_eq!(project.read("city.txt"), "Bergen\n");
+
     // The command line takes precedence.
     let arguments = [
         "run",
@@ -158,6 +162,7 @@ fn mocked_steps_do_nothing_and_patched_ones_something_else() {
         (project.read("city.txt"), project.read("ran")),
         (String::new(), "read\n".to_owned())
     );
+
     let record = project.run_log("r").expect("it is archived");
     let is_mock = |step: &str| record["steps"][step]["mock"].clone();
     assert_eq!(
@@ -172,6 +177,7 @@ fn init_writes_a_working_pipeline_and_an_editor_schema() {
     let init = project.dagmar(&["init"]);
     assert_eq!(init.code, Some(0), "{}", init.err);
     assert!(init.out.contains("dagmar run"), "{}", init.out);
+
     let text = project.read("pipeline.yaml");
     let first = text.lines().next().unwrap_or_default();
     let schema = first
@@ -183,6 +189,7 @@ fn init_writes_a_working_pipeline_and_an_editor_schema() {
         serde_json::from_str::<Json>(&printed.out).ok(),
         Some(schema)
     );
+
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
 
@@ -205,6 +212,7 @@ fn codes_and_keys_are_explained() {
         "{}",
         output.out
     );
+
     let output = project.dagmar(&["help", "retry"]);
     assert!(output.out.contains("max_attempts"), "{}", output.out);
     let output = project.dagmar(&["help", "nonsense"]);

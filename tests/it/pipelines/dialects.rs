@@ -51,6 +51,7 @@ fn a_pipeline_of_magnus_0_4_runs_as_it_is() {
         "8"
     );
     assert_eq!(project.dagmar(&["logs", "r/tell"]).out.trim_end(), "4 8");
+
     // The converted file does the same.
     let convert = || project.dagmar(&["convert", "pipeline.yaml", "steps.py", "-o", "new"]);
     let converted = convert();
@@ -65,6 +66,7 @@ fn a_pipeline_of_magnus_0_4_runs_as_it_is() {
     );
     assert!(!project.read("new/pipeline.yaml").contains("dag:"));
     assert!(convert().err.contains("already exists"));
+
     let run = project.dagmar(&["run", "new/pipeline.yaml", "--run-id", "s"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(project.dagmar(&["logs", "s/tell"]).out.trim_end(), "4 8");
@@ -80,11 +82,13 @@ fn converted_files_keep_their_directory_layout() {
             &format!("steps: {{{name}: {{type: as-is}}}}\n"),
         );
     }
+
     project.write("broken.yaml", "not: yaml: [");
     let convert = |files: &[&str]| project.dagmar(&[&["convert", "-o", "new"], files].concat());
     let output = convert(&["a/p.yaml", "b/p.yaml"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(project.read("new/b/p.yaml"), "steps: {b: {type: stub}}\n");
+
     // If one output file exists, none is written.
     project.remove("new/a/p.yaml");
     let output = convert(&["a/p.yaml", "b/p.yaml"]);
@@ -93,6 +97,7 @@ fn converted_files_keep_their_directory_layout() {
         "{output:?}"
     );
     assert_eq!(project.read("new/a/p.yaml"), "");
+
     let output = convert(&["broken.yaml"]);
     assert_eq!(
         (output.code, project.read("new/broken.yaml").as_str()),
@@ -121,6 +126,7 @@ import os, dagmar as runnable, dagmar as m; import sys
     project.write("p.py", &[old, same].concat());
     let stdout = project.dagmar(&["convert", "-o", "new", "p.py"]).out;
     assert_eq!(project.read("new/p.py"), [new, same].concat());
+
     let unconverted = stdout
         .lines()
         .filter_map(|line| line.strip_prefix("  ! line ")?.split(':').next());
@@ -168,6 +174,7 @@ executor:
             .contains("line 16: `retryStrategy` is not supported"),
         "{output:?}"
     );
+
     let end = "\"ours\"\n    # defaults:\n    #   retryStrategy: {limit: 3}\n    \
                name: \"x-\"\n    namespace: \"team\"\n    labels: {\"a\": \"b\"}\n";
     assert!(
@@ -175,6 +182,7 @@ executor:
         "{}",
         project.read("new/c.yaml")
     );
+
     let mut compile = project.command(&["compile", "--to", "argo", "-c", "new/c.yaml", "-o", "w"]);
     let compiled = compile
         .env("DAGMAR_VAR_store", "memory:")

@@ -26,6 +26,7 @@ fn a_step_runs_in_its_declared_environment() {
     std::fs::create_dir_all(project.path("data/in")).expect("the directory is writable");
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
+
     for (step, expected) in [
         ("file", "1.10 from env \"Oslo\"\n"),
         ("step", "two\nin\n"),

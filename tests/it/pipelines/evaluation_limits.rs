@@ -100,6 +100,7 @@ fn references_that_multiply_fail_only_their_step() {
             let record = log["steps"][step].to_string();
             assert!(record.contains(expected), "{step}: {record:.2000}\n{run:?}");
         }
+
         let file_bytes = 2 * TEXT_BYTES + r#"{"list": ["", ""]}"#.len() + 1;
         assert_eq!(
             dagmar(&["logs", "r/much"]).out.trim(),

@@ -49,6 +49,7 @@ fn each_file_is_an_item_and_a_retry_keeps_the_unchanged_ones() {
         let run = succeed(dagmar, &["run", "--run-id", "r", "-p", "data=./raw"]);
         assert!(run.err.contains("b/c.txt"), "{run:?}");
         assert!(run.err.contains("1 of 3 items failed (allowed)"), "{run:?}");
+
         let logs = |step: &str| dagmar(&["logs", &format!("r/{step}")]).out;
         assert_eq!(
             logs("report"),

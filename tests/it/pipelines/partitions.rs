@@ -20,6 +20,7 @@ fn check_reruns(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
         );
         output.err
     };
+
     let sunday = "2021-03-28 2021-03-29T00:00:00+02:00";
     let notices = check(
         &["run", "--run-id", "a", "--scheduled-time", TIME],
@@ -27,6 +28,7 @@ fn check_reruns(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
         sunday,
     );
     assert!(notices.contains("running for day=2021-03-28"), "{notices}");
+
     check(&["retry", "a", "--step", "load"], "a", sunday);
     check(&["run", "--run-id", "b", "--from", "a"], "b", sunday);
     let other = "2021-01-05 2021-01-06T00:00:00+01:00";

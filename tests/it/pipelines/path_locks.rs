@@ -87,6 +87,7 @@ fn each_run_records_its_own_file() {
             .out
             .contains("one/s holds `model`")
     );
+
     project.write("go-two", "");
     finish(&project, "one", one);
     finish(&project, "two", two);
@@ -114,6 +115,7 @@ fn a_get_and_a_cache_hit_wait_for_the_holder() {
     let hit = start(&project, "hit", &cached);
     wait_for_reason(&project, "hit", "one/s holds");
     assert_eq!(project.read("model"), "one\n");
+
     for (run, process) in [("one", one), ("getter", getter), ("hit", hit)] {
         finish(&project, run, process);
     }
@@ -134,6 +136,7 @@ fn use_cached_restores_files_only_after_the_holder() {
         "first",
         start(&project, "first", &step("echo first > model", MODEL)),
     );
+
     // The second step keeps the run from being archived.
     let holder = step(&format!("rm model; {WAIT}; echo one > model"), MODEL)
         + "  t: {needs: [s], command: 'until [ -e end ]; do sleep 0.01; done'}\n";
@@ -149,6 +152,7 @@ fn use_cached_restores_files_only_after_the_holder() {
     assert_eq!(two.code, Some(0), "{}", two.err);
     assert!(two.err.contains("waits for one/s, which holds `model`"));
     assert_eq!(project.read("model"), "first\n");
+
     project.write("end", "");
     finish(&project, "one", one);
 }
@@ -162,17 +166,20 @@ fn disjoint_and_undeclared_paths_do_not_wait() {
             &format!("catalog: {{put: ['{pattern}'], optional: true}}"),
         )
     };
+
     let plain = start(&project, "plain", &step(WAIT, "retry: 1"));
     wait_for_start(&project, "plain");
     assert!(
         !project.path(".dagmar/path-locks").exists(),
         "such a step pays nothing"
     );
+
     let a = start(&project, "a", &put("a/*.csv"));
     let b = start(&project, "b", &put("b/*.csv"));
     for run in ["a", "b"].iter() {
         wait_for_start(&project, run);
     }
+
     for (run, process) in [("plain", plain), ("a", a), ("b", b)] {
         finish(&project, run, process);
     }
@@ -312,6 +319,7 @@ fn of_two_nested_runs_that_wait_for_each_other_one_fails() {
     for name in ["go-a", "go-b"].iter() {
         project.write(name, "");
     }
+
     let mut ended = runs.map(RunningCommand::wait);
     ended.sort_by_key(|it| it.code);
     assert_eq!(
@@ -319,6 +327,7 @@ fn of_two_nested_runs_that_wait_for_each_other_one_fails() {
         (Some(0), Some(1)),
         "{ended:?}"
     );
+
     let logs = ["a/s", "b/s"].map(|step| project.dagmar(&["logs", step]));
     assert!(format!("{logs:?}").contains("deadlock: "), "{logs:?}");
 }

@@ -107,6 +107,7 @@ fn steps_on_a_cluster_wait_for_their_pool_to_be_defined() {
             "{started:?}"
         );
     }
+
     wait_for_reason(
         &dagmar,
         "one/load",
@@ -126,6 +127,7 @@ fn steps_on_a_cluster_wait_for_their_pool_to_be_defined() {
         cluster.project.read("told"),
         "one begins\none ends\ntwo begins\ntwo ends\n"
     );
+
     succeeded(dagmar(&["pool", "rm", "db"]));
     assert_eq!(dagmar(&["pool", "ls", "-o", "json"]).out.trim(), "[]");
 }

@@ -196,6 +196,7 @@ def write(i):
 ";
     project.write("steps.py", write);
     assert_exit(project.dagmar(&["run", "--run-id", "r"]), 1, &[]);
+
     let log = project.run_log("r").expect("the run exists").to_string();
     assert!(log.contains("at the same time"), "{log}");
 }
@@ -227,6 +228,7 @@ steps:
     for name in ["OMP_NUM_THREADS", "MKL_NUM_THREADS", "RAYON_NUM_THREADS"] {
         command.env_remove(name);
     }
+
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let seen = ["one", "two", "own", "openmp", "cold", "other"].map(|step| logs(&project, step));

@@ -46,6 +46,7 @@ fn values_are_passed_unmodified() {
     ];
     let run = project.dagmar(&arguments);
     assert_eq!(run.code, Some(0), "{}", run.err);
+
     check(
         &project,
         "given",
@@ -123,6 +124,7 @@ fn large_values_go_through_the_catalog() {
             shown.len()
         );
     };
+
     let project = TestProject::with(LARGE);
     check(&|arguments| project.dagmar(arguments));
     let cluster = Cluster::with(LARGE);
@@ -144,6 +146,7 @@ steps:
     );
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{run:?}");
+
     let expected = "`size` is too long for a branch name (maximum 16 KiB)";
     assert!(run.err.contains(expected), "{run:?}");
 }
@@ -168,6 +171,7 @@ steps:
         project.dagmar(&["logs", "r/b"]).out,
         "42 {\"x\": 1.50} same none none\n"
     );
+
     let record = project.run_log("r").expect("the run is there");
     assert_eq!(record["parameters"]["rows"], 42, "{}", record["parameters"]);
 }

@@ -21,6 +21,7 @@ steps:
     assert_eq!(run.code, Some(0), "{run:?}");
     assert!(!run.err.contains("FAILED"), "{run:?}");
     assert_eq!(project.dagmar(&["logs", "r/third"]).out, "poll 3\n");
+
     let shown = project.dagmar(&["show", "r"]).out;
     assert!(
         shown.contains("waited until 2019-12-31T23:00:00Z"),
@@ -38,6 +39,7 @@ steps:
 ",
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     let shown = project.dagmar(&["show", "r"]).out;
     assert!(
         shown.contains("the command did not succeed within 200ms"),
@@ -58,10 +60,12 @@ steps:
     );
     project.write("flag", "");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     project.write("fixed", "");
     let retry = project.dagmar(&["retry", "r"]);
     assert_eq!(retry.code, Some(0), "{retry:?}");
     assert!(!retry.err.contains("pause SUCCEEDED"), "{retry:?}");
+
     project.remove("flag");
     let reproduction = project.dagmar(&["reproduce", "r"]);
     assert_eq!(reproduction.code, Some(0), "{reproduction:?}");

@@ -52,6 +52,7 @@ impl FileCorruption {
                 .wrapping_add(1);
             (*random >> 33) as usize % bound.max(1)
         };
+
         let mut corruptions: Vec<FileCorruption> = (0..FLIPS)
             .map(|part| (part * length + below(length)) / FLIPS)
             .map(|at| FileCorruption::Flipped {
@@ -95,6 +96,7 @@ impl FileCorruption {
                 return fs::remove_file(file).expect("the file can be removed");
             }
         }
+
         // A new file is needed, since files of an archive can be hard links to files of another
         // run.
         fs::remove_file(file).expect("the file can be removed");
@@ -120,6 +122,7 @@ fn corrupt_each_file(
         if length == 0 || !is_read {
             continue;
         }
+
         for corruption in FileCorruption::sample(&mut random, length) {
             corruption.apply(&file);
             check(
@@ -141,6 +144,7 @@ fn has_succeeded(output: &CommandOutput, context: &str) -> bool {
         "{context}: {}",
         output.err
     );
+
     let Some(code) = output.code else {
         panic!("{context}: a signal: {output:?}")
     };
@@ -186,11 +190,13 @@ fn damage_to_an_interrupted_run_is_reported_and_affects_no_other() {
         if matches!(corruption, FileCorruption::Swapped { .. }) {
             return;
         }
+
         check_others(&project, context);
         let logs = project.dagmar(&["logs", "r/one"]);
         if has_succeeded(&logs, context) {
             assert_eq!(logs.out, "said by one\n", "{context}");
         }
+
         let resume = project.dagmar(&["resume", "r"]);
         if has_succeeded(&resume, context) {
             assert!(is_shown, "{context}: {show:?}");
@@ -204,6 +210,7 @@ fn damage_to_an_interrupted_run_is_reported_and_affects_no_other() {
             );
         }
     });
+
     // After the repair, the run can be resumed.
     let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
@@ -246,6 +253,7 @@ fn damaged_records_are_reported_by_every_command() {
                 "{command:?}: {output:?}"
             );
         }
+
         assert_eq!(project.read("ran"), "two\n", "{corruption:?}");
         // Removing the file, as the help says, lets the run continue.
         if file.exists() {
@@ -253,6 +261,7 @@ fn damaged_records_are_reported_by_every_command() {
         } else {
             fs::write(file.with_extension("damaged"), "").expect("it can be made")
         }
+
         // The step may have started, so it must not start again.
         let output = project.dagmar(&["resume", "r"]);
         assert_eq!(output.code, Some(1), "{corruption:?}: {output:?}");
@@ -261,9 +270,11 @@ fn damaged_records_are_reported_by_every_command() {
             "{corruption:?}: {output:?}"
         );
         assert_eq!(project.read("ran"), "two\n", "{corruption:?}");
+
         fs::remove_dir_all(&dagmar).expect("it can be removed");
         copy(&backup, &dagmar);
     }
+
     // Without a readable note, the run continues.
     let note = project.path(".dagmar/live/r/records.synced");
     FileCorruption::Flipped { at: 30, by: 1 }.apply(&note);
@@ -272,9 +283,11 @@ fn damaged_records_are_reported_by_every_command() {
         output.err.contains("E0901") && output.err.contains("records.synced"),
         "{output:?}"
     );
+
     fs::remove_file(&note).expect("as the help says");
     let why = project.dagmar(&["why", "r/two"]);
     assert!(why.out.contains("must not run twice"), "{why:?}");
+
     // After the repair, no step runs twice.
     assert_eq!(project.dagmar(&["resume", "r"]).code, Some(1));
     assert_eq!(project.read("ran"), "two\n");
@@ -287,6 +300,7 @@ fn damage_to_an_archive_is_reported_and_affects_no_other() {
     for run in ["other", "r"] {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
+
     let expected = project.dagmar(&["show", "r", "-o", "json"]);
     corrupt_each_file(&project, ".dagmar/runs/r/0", |_, context, _| {
         check_others(&project, context);
@@ -294,6 +308,7 @@ fn damage_to_an_archive_is_reported_and_affects_no_other() {
         if has_succeeded(&show, context) {
             assert_eq!(show.out, expected.out, "{context}");
         }
+
         let logs = project.dagmar(&["logs", "r/one"]);
         if has_succeeded(&logs, context) {
             assert_eq!(logs.out, "said by one\n", "{context}");
@@ -371,6 +386,7 @@ steps:
 "
     ));
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     let texts = files(&project.path(".dagmar/catalog"));
     let text = texts
         .iter()
@@ -383,6 +399,7 @@ steps:
         failed.err.contains("dagmar retry r --step count"),
         "{failed:?}"
     );
+
     let healed = project.dagmar(&["retry", "r", "--step", "count"]);
     assert_eq!(healed.code, Some(0), "{healed:?}");
 }

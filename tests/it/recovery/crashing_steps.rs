@@ -87,6 +87,7 @@ steps:
     let output = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(output.code, Some(0), "{}", output.err);
     assert_eq!(project.read("ran"), "after\n");
+
     let record = project.run_log("r").expect("the run has ended");
     let attempts = record["steps"]["after"]["attempts"]
         .as_array()

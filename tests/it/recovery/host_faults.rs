@@ -32,6 +32,7 @@ fn a_step_waits_while_its_host_cannot_start_it_and_why_says_so() {
     wait_until("the first step runs", || {
         (project.read("ran") == "one\n").then_some(())
     });
+
     // Only new parameters are blocked: the first step's outputs are stored next to them.
     let tasks = ".dagmar/live/r/tasks";
     let parameters = format!("{tasks}/{}/parameters", project.list(tasks)[0]);
@@ -76,6 +77,7 @@ fn output_that_cannot_be_written_is_reported_at_the_end() {
     project.write("two", "");
     let output = owner.wait();
     assert_eq!(output.code, Some(0), "{}", output.err);
+
     let warning = "warning: some step logs were lost: cannot write to";
     assert!(output.err.contains(warning), "{}", output.err);
 }

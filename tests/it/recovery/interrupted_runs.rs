@@ -48,6 +48,7 @@ fn readers_of_an_interrupted_run_block_neither_each_other_nor_resume() {
     let ls = project.dagmar(&["ls", "-o", "json"]);
     let listed: Json = serde_json::from_str(&ls.out).expect("stdout is JSON");
     assert_eq!(listed[0]["status"], "INTERRUPTED", "{listed}");
+
     let others: Vec<_> = (0..READERS)
         .map(|_| project.start(&["show", "r"]))
         .collect();
@@ -56,9 +57,11 @@ fn readers_of_an_interrupted_run_block_neither_each_other_nor_resume() {
         assert_eq!((output.code, &*output.err), (Some(0), ""), "{}", output.out);
         assert!(output.out.contains("interrupted"), "{}", output.out);
     }
+
     project.write("go", "");
     let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
+
     slow.kill().expect("it is ours");
     slow.wait().expect("it is ours");
 }

@@ -60,6 +60,7 @@ fn record_finished(project: &TestProject, round: u64) {
             }
         }
     }
+
     let starts_log = project.read("ran");
     let mut known = project.read("finished");
     for name in &finished {
@@ -84,6 +85,7 @@ fn check_end(project: &TestProject, round: u64, code: Option<i32>, err: &str) {
         // The run had ended before the last kill, and its archive exists.
         assert!(err.contains("E0302"), "round {round}: {code:?} {err}");
     }
+
     let record = project.run_log("r").expect("it has ended");
     assert_eq!(record["status"], "SUCCESS", "round {round}: {err}");
     let starts_log = project.read("ran");
@@ -100,6 +102,7 @@ fn check_end(project: &TestProject, round: u64, code: Option<i32>, err: &str) {
             );
         }
     }
+
     for (name, step) in steps(&record) {
         let attempts = step["attempts"].as_array().expect("it was tried");
         let recorded_attempts = attempts
@@ -190,6 +193,7 @@ steps:
         kills += 1;
         owner = project.start(&["resume", "r"]);
     }
+
     let resumed = owner.wait();
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
     let starts_log = project.read("ran");
@@ -233,6 +237,7 @@ fn a_step_whose_supervisor_is_killed_runs_again() {
     let owner = start_held(&project);
     let supervisors = project.processes_of("__supervisor");
     assert_eq!(supervisors.len(), 1);
+
     signal(supervisors[0], Signal::KILL);
     wait_until("it runs again", || {
         (project.read("ran") == "hold\nhold\n").then_some(())
@@ -241,10 +246,12 @@ fn a_step_whose_supervisor_is_killed_runs_again() {
     let output = owner.wait();
     assert_eq!(output.code, Some(0), "{}", output.err);
     assert_eq!(project.read("ran"), "hold\nhold\nafter\n");
+
     let record = project.run_log("r").expect("it has ended");
     check_attempts(&record, "hold", &[("LOST", 1), ("SUCCESS", 1)]);
     let logs = project.dagmar(&["logs", "r/hold"]);
     assert_eq!(logs.out, "held\n", "{}", logs.err);
+
     let shown = project.dagmar(&["show", "r"]);
     assert!(shown.out.contains("lost once"), "{}", shown.out);
     project.wait_until_idle();
@@ -294,9 +301,11 @@ fn steps_of_a_killed_owner_are_recorded_as_lost() {
             (project.read("ran") == lines).then_some(())
         });
     }
+
     project.write("go", "");
     let output = owner.wait();
     assert_eq!(output.code, Some(0), "{}", output.err);
+
     let record = project.run_log("r").expect("it has ended");
     check_attempts(&record, "hold", &[("LOST", 1), ("LOST", 1), ("SUCCESS", 1)]);
     check_attempts(&record, "after", &[("SUCCESS", 1)]);
@@ -349,10 +358,12 @@ fn the_second_interrupt_kills_and_resume_records_the_end() {
             .then_some(())
     });
     assert!(!owner.has_exited(), "the step exited on TERM");
+
     owner.signal(Signal::INT);
     let output = owner.wait();
     assert!(output.code.is_some_and(|code| code != 0), "{output:?}");
     assert!(output.err.contains("dagmar resume r"), "{}", output.err);
+
     project.wait_until_idle();
     assert_eq!(project.live_runs(), ["r"]);
     let resumed = project.dagmar(&["resume", "r"]);

@@ -28,6 +28,7 @@ fn check(project: &TestProject, context: &str) {
     let shown = project
         .run_log("r")
         .unwrap_or_else(|| panic!("{context}: it is lost"));
+
     // The result is not reported before the archive exists.
     let is_known = shown["status"] == "SUCCESS" || !has_archive;
     assert!(is_known, "{context}: {}", shown["status"]);
@@ -40,6 +41,7 @@ fn check(project: &TestProject, context: &str) {
         "one\ntwo\n",
         "{context}: a step ran again"
     );
+
     let record = project
         .run_log("r")
         .unwrap_or_else(|| panic!("{context}: its end is lost"));
@@ -52,6 +54,7 @@ fn check(project: &TestProject, context: &str) {
         !has_archive || record == shown,
         "{context}: the run log changed"
     );
+
     let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{context}: {ls:?}");
     let lines = ls.out.lines().filter(|line| line.starts_with("r ")).count();
@@ -79,6 +82,7 @@ fn interrupted_finalization_is_completed_from_every_step() {
         Some(1),
         "it could not be archived: {refused:?}"
     );
+
     project.wait_until_idle();
     fs::remove_file(dagmar.join("runs/r")).expect("it exists");
     let ended = project.path("ended");
@@ -94,6 +98,7 @@ fn interrupted_finalization_is_completed_from_every_step() {
             &dagmar.join("runs/r").join(name).join(part),
         );
     };
+
     let index = |quarters: usize| {
         let content = fs::read(finalized.join("index")).expect("there is an index");
         fs::write(
@@ -102,6 +107,7 @@ fn interrupted_finalization_is_completed_from_every_step() {
         )
         .expect("it is written");
     };
+
     let states: [(&str, &dyn Fn()); 7] = [
         ("nothing of the archive is there", &|| live("r")),
         ("half of the archive is there", &|| {
@@ -184,6 +190,7 @@ fn a_run_whose_directory_was_removed_reports_its_record_as_lost() {
     wait_until("the second step runs", || {
         project.path("ran").exists().then_some(())
     });
+
     // The removal fails if the run creates a file concurrently.
     wait_until("its directory is gone", || {
         fs::remove_dir_all(project.path(".dagmar")).ok()

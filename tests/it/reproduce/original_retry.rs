@@ -30,6 +30,7 @@ steps:
         assert_eq!(dagmar(project, "logs r/c:2", 0).out, "r\nstored\n");
         assert!(!project.path("made").exists());
     }
+
     assert_eq!(
         [project.read("c.sh"), project.read("traced")],
         ["exit 1", "mine"]

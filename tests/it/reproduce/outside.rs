@@ -92,6 +92,7 @@ fn a_result_is_overwritten_only_on_request() {
         "{refused:?}"
     );
     assert_eq!(outside.read("model"), "r\n");
+
     dagmar(&project, "reproduce r --overwrite --run-id s", DIFFERENT);
     assert_eq!(outside.read("model"), "s\n");
 }

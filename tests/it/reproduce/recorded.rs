@@ -25,6 +25,7 @@ fn the_recorded_code_runs_and_the_working_tree_is_left_alone() {
         let project = target.project;
         project.write("load.sh", "echo a; echo b");
         assert_eq!(target.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+
         project.write("load.sh", "echo c");
         project.write("out.txt", "mine");
         let reproduced = target.dagmar(&["reproduce", "r", "--run-id", "s"]);
@@ -86,6 +87,7 @@ fn an_input_that_is_neither_stored_nor_in_the_project_is_named_before_anything_r
     let project = TestProject::with(
         "steps: {a: {trace: true, command: 'echo n=$(wc -c < .data) >> $DAGMAR_OUTPUT'}}",
     );
+
     // Large enough to be a blob of its own.
     let data = "x".repeat(600 << 10);
     project.write(".data", &data);
@@ -113,12 +115,14 @@ fn credentials_come_from_the_working_tree() {
     project.write(".env", "KEY=first");
     dagmar(&project, "run --run-id r", 0);
     assert!(!dagmar(&project, "reproduce r", SAME).out.contains(".env"));
+
     project.write(".env", "KEY=other");
     assert_report(
         &dagmar(&project, "reproduce r", SAME),
         SAME,
         &["today's .env, which has changed"],
     );
+
     project.remove(".env");
     let refused = dagmar(&project, "reproduce r", NOT_VERIFIED);
     assert!(
@@ -182,6 +186,7 @@ fn an_editable_package_is_imported_from_the_recorded_code() {
         .arg(environment.path(""))
         .status();
     assert!(created.unwrap().success());
+
     let python = &environment.list("lib")[0];
     let source = project.path("src");
     environment.write(
@@ -239,6 +244,7 @@ steps:
         &["read  output of  identical", "`idempotent: false`"],
     );
     assert_eq!(outside.read("log"), "sent\n");
+
     dagmar(&project, "reproduce r --run-non-idempotent", DIFFERENT);
     assert_eq!(outside.read("log"), "sent\nsent\n");
 }
@@ -279,6 +285,7 @@ steps:
             target.dagmar(&["run", "--isolated", "--run-id", "m"]).code,
             Some(1)
         );
+
         target.project.write("f.sh", "echo v=new >> $DAGMAR_OUTPUT");
         assert_eq!(
             target.dagmar(&["retry", "m", "--keep-successful"]).code,

@@ -33,10 +33,12 @@ steps:
                 .code,
             Some(0)
         );
+
         let reproduced = target.dagmar(&["reproduce", "traced", "-o", "json"]);
         assert_eq!(reproduced.code, Some(DIFFERENT), "{reproduced:?}");
         let report: Json = serde_json::from_str(&reproduced.out).unwrap();
         assert_eq!(report["verdict"], "different");
+
         let outputs = report["outputs"].as_array().unwrap().iter();
         let different: Vec<_> = outputs.filter(|it| it["result"] == "different").collect();
         assert!(
@@ -143,6 +145,7 @@ fn a_changed_variable_is_named_without_its_values() {
             .unwrap();
         crate::support::assertions::stdout_of(&output)
     };
+
     run(&["run", "--run-id", "r"], "first-value");
     let report = run(&["reproduce", "r"], "second-value");
     assert!(

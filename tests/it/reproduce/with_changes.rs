@@ -86,9 +86,11 @@ steps:
         project.write("data", text);
         dagmar(&project, &format!("run --run-id {run}"), 0);
     }
+
     project.write("join.sh", "echo all=$(cat data .day fetched)");
     let tried = dagmar(&project, "reproduce --with-changes r", DIFFERENT);
     assert_report(&tried, DIFFERENT, &["\"r oldold\" → \"newoldr\""]);
+
     let tried = dagmar(
         &project,
         "reproduce --with-changes r --recorded-input data",

@@ -78,6 +78,7 @@ fn a_reused_result_overwrites_no_edited_file() {
     );
     run_expecting(&project, "run --run-id r", 1);
     project.write("r.md", "mine");
+
     // An edit within a few milliseconds would count as the work of a step.
     let later = SystemTime::now() + Duration::from_secs(60);
     File::open(project.path("r.md"))
@@ -110,6 +111,7 @@ fn a_metric_is_compared_like_a_value() {
             .out
             .contains("a  metric loss  different")
     );
+
     project.write(
         "pipeline.yaml",
         &steps.replace("{command", "{varies: [loss], command"),
@@ -136,6 +138,7 @@ fn secret_files_and_earlier_exports_are_not_exported() {
             "{run}"
         );
     }
+
     let other = TestProject::new();
     other.write("prod.env", "KEY=another-one");
     run_expecting(

@@ -51,6 +51,7 @@ fn a_marked_step_keeps_its_given_outputs() {
     project.write("fixed", "");
     expect(project.dagmar(&["retry", "r"]), 0, "");
     assert_eq!(project.read("ran"), "load\nreport 42\nreport 42\n");
+
     expect(project.dagmar(&["show", "r"]), 0, "marked as succeeded");
     expect(project.dagmar(&["why", "r/load"]), 0, ": loaded by hand");
     let run_log = project.run_log("r").unwrap();
@@ -101,6 +102,7 @@ steps:
             "x",
         ])
     };
+
     expect(mark("each"), 2, "it is not a task");
     expect(mark("each[1].fit"), 0, "");
     assert_eq!(project.read("scores"), "[0,7,2]\n");

@@ -47,6 +47,7 @@ fn a_run_is_retried_until_it_succeeds() {
             "{arguments:?}"
         );
     };
+
     let retry = ["retry", "r"];
     for name in ["load", "Oslo"] {
         project.write(name, "");
@@ -59,6 +60,7 @@ fn a_run_is_retried_until_it_succeeds() {
     check(&retry, 1, "Bodo, tell [\"Oslo\", \"Bergen\", \"Bodo\"]");
     let failed = project.dagmar(&retry);
     assert!(failed.err.contains("dagmar retry r"), "{}", failed.err);
+
     project.write("tell", "");
     check(&retry, 0, "tell [\"Oslo\", \"Bergen\", \"Bodo\"]");
 
@@ -69,6 +71,7 @@ fn a_run_is_retried_until_it_succeeds() {
         Some(3),
         "earlier attempts stay visible: {record:#}"
     );
+
     let shown = project.dagmar(&["show", "r/tell"]).out;
     let attempts = shown.split("ATTEMPT  RESULT").nth(1).map(|rows| {
         rows.lines()
@@ -82,6 +85,7 @@ fn a_run_is_retried_until_it_succeeds() {
             .is_some_and(|all| all.starts_with("123")),
         "{shown}"
     );
+
     let logs = project.dagmar(&["logs", "r"]).out;
     let count = logs
         .lines()
@@ -98,6 +102,7 @@ fn a_run_is_retried_until_it_succeeds() {
         assert_eq!(count.code, Some(1), "{arguments:?}: {}", count.err);
         assert!(count.err.contains(code), "{arguments:?}: {}", count.err);
     };
+
     refused(&retry, "E0307");
     check(
         &["retry", "r", "--step", "each[0].ask"],
@@ -127,6 +132,7 @@ fn a_killed_retry_is_resumed() {
         run_and_list_steps(&project, &["run", "--run-id", "r"]),
         (Some(1), "one, two".to_owned())
     );
+
     project.remove("fail");
     project.remove("go");
     project.remove("ran");
@@ -136,6 +142,7 @@ fn a_killed_retry_is_resumed() {
     });
     let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("E0304"), "{}", refused.err);
+
     let list = project.dagmar(&["ls"]).out;
     assert!(list.contains("running"), "{list}");
     owner.signal(Signal::KILL);
@@ -143,6 +150,7 @@ fn a_killed_retry_is_resumed() {
     project.wait_until_idle();
     let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar resume r"), "{}", refused.err);
+
     project.write("go", "");
     assert_eq!(
         run_and_list_steps(&project, &["resume", "r"]),
@@ -182,6 +190,7 @@ fn retry_live_item(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) 
             .contains("✗ failed")
             .then_some(())
     };
+
     wait_until("an item has failed", has_failed);
     wait_until("another one runs", || {
         project.read("ran").contains("work c").then_some(())
@@ -191,11 +200,13 @@ fn retry_live_item(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) 
         refused.err.contains("dagmar retry r --step NAME"),
         "{refused:?}"
     );
+
     let refused = dagmar(&["retry", "r", "--item", "2"]);
     assert!(
         refused.err.contains("the step has not ended"),
         "{refused:?}"
     );
+
     project.write("ok", "");
     let retried = dagmar(&["retry", "r", "--item", "1"]);
     let expected = format!("retrying r/each[1]{files}\n");
@@ -205,6 +216,7 @@ fn retry_live_item(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) 
         "{}",
         retried.err
     );
+
     let has_succeeded = || {
         dagmar(&["show", "r/each[1].work"])
             .out
@@ -264,6 +276,7 @@ fn a_retry_replaces_no_file_that_was_edited_since() {
     let project = TestProject::with(USES_ARTIFACT);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
+
     project.write("ok", "");
     project.write("data.txt", "by hand\n");
     let refused = project.dagmar(&["retry", "r"]);
@@ -274,6 +287,7 @@ fn a_retry_replaces_no_file_that_was_edited_since() {
         refused.err
     );
     assert_eq!(project.read("data.txt"), "by hand\n");
+
     let moved = std::fs::rename(project.path("data.txt"), project.path("data.txt.mine"));
     moved.expect("the file exists");
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
@@ -301,16 +315,19 @@ fn an_item_keeps_attempts_of_a_generation_before_the_last() {
         first.contains("work:1 FAILED exit=1") && first.contains(" item=b "),
         "{first}"
     );
+
     project.write("list", r#"["a"]"#);
     assert_eq!(
         run_and_list_steps(&project, &["retry", "r", "--step", "plan"]).0,
         Some(0)
     );
+
     project.write("list", r#"["a","b"]"#);
     assert_eq!(
         run_and_list_steps(&project, &["retry", "r", "--step", "plan"]).0,
         Some(1)
     );
+
     let logs = project.dagmar(&["logs", "r/each[1].work:1"]);
     assert_eq!(logs.out, "b of [\"a\",\"b\"]\n", "{logs:?}");
     let item = project.dagmar(&["show", "r/each[1].work"]).out;
@@ -330,11 +347,13 @@ steps:
         run_and_list_steps(&project, &["run", "--run-id", "r"]).0,
         Some(0)
     );
+
     project.write("right", "");
     assert_eq!(
         run_and_list_steps(&project, &["retry", "r", "--step", "one"]).0,
         Some(0)
     );
+
     let shown = project.dagmar(&["show", "r"]).out;
     assert!(
         shown.contains("– skipped  -        -         not reached"),
@@ -369,6 +388,7 @@ fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
                     .expect("it can be written");
             }
         };
+
         for (verb, part) in expected {
             leave_partial_retry();
             let output = project.dagmar(&[verb, "r"]);
@@ -379,6 +399,7 @@ fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
                 output.out
             );
         }
+
         leave_partial_retry();
         let output = project.dagmar(&["resume", "r"]);
         assert_ne!(output.code, Some(0));
@@ -388,13 +409,16 @@ fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
             "{}",
             output.err
         );
+
         leave_partial_retry();
         assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "{has_log}");
     }
+
     project.write("fixed", "");
     project.remove("pipeline.yaml");
     let output = project.dagmar(&["retry", "r"]);
     assert_eq!(output.code, Some(0), "{}", output.err);
+
     let expected = "pipeline.yaml no longer exists; r continues with the submitted version";
     assert!(output.err.contains(expected), "{}", output.err);
 }
@@ -490,6 +514,7 @@ steps:
     let run = cluster.dagmar(&["run", "-p", &dir_param, "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{run:?}");
     assert!(run.err.contains("dagmar retry r"), "{run:?}");
+
     let retried = cluster.dagmar(&["retry", "r"]);
     assert_eq!(
         retried.code,
@@ -500,6 +525,7 @@ steps:
         retried.err.contains("1 step keeps its result"),
         "{retried:?}"
     );
+
     cluster.project.write("ok", "");
     let retried = cluster.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
@@ -511,17 +537,20 @@ steps:
         cluster.project.read("ran"),
         "one\ntwo 7\ntwo 7\ntwo 7\nthree\n"
     );
+
     let logs = cluster.dagmar(&["logs", "r/one"]);
     assert_eq!(
         (logs.code, logs.out.as_str()),
         (Some(0), "said by one\n"),
         "{logs:?}"
     );
+
     let nothing = cluster.dagmar(&["retry", "r"]);
     assert!(nothing.err.contains("has succeeded"), "{nothing:?}");
     let step = cluster.dagmar(&["retry", "r", "--step", "three"]);
     assert_eq!(step.code, Some(0), "{step:?}");
     assert!(cluster.project.read("ran").ends_with("three\nthree\n"));
+
     let ls = cluster.dagmar(&["ls", "-q"]);
     assert_eq!(ls.out, "r\n", "one run with several generations");
 }
@@ -557,6 +586,7 @@ steps:
         });
         assert_eq!(run.wait().code, Some(1));
     };
+
     approve(&["run", "--run-id", "r"]);
     let retried = project.dagmar(&["retry", "r"]);
     assert!(retried.err.contains("deploy:2 FAILED"), "{retried:?}");

@@ -36,6 +36,7 @@ fn in_each_mode(pipeline: &str, test: impl Fn(&TestProject, Dagmar<'_>)) {
             )
         });
     }
+
     println!("on a cluster:");
     let cluster = Cluster::with(pipeline);
     test(&cluster.project, &|command, code| {
@@ -85,6 +86,7 @@ steps:
             "show runs: depends on a step that runs again",
         ];
         assert_eq!(plan(dagmar, ""), expected);
+
         dagmar("retry r", 0);
         assert_eq!(dagmar("logs r/show:2", 0).out, "[\"a\", \"new\", \"c\"]\n");
         assert!(
@@ -140,6 +142,7 @@ steps:
         project.write("old.txt", "");
         dagmar("run", 1);
         assert!(!dagmar("retry r --dry-run", 0).out.contains("note: "));
+
         project.write("load.sh", "echo 2");
         project.remove("old.txt");
         let expected = [
@@ -274,6 +277,7 @@ fn a_retargeted_link_is_a_change() {
         std::fs::create_dir(project.path(day)).expect("the folder is new");
         project.write(&format!("{day}/n"), day);
     }
+
     symlink("1", project.path("latest")).expect("the link is new");
     dagmar(&project, "run --run-id r", 0);
     project.remove("latest");
@@ -305,6 +309,7 @@ steps:
             .contains("2 steps keep their results")
     );
     assert_eq!(dagmar(&project, "logs r/last:2", 0).out, "1\n1\n");
+
     dagmar(&project, "retry other", 0);
     assert_eq!(dagmar(&project, "logs other/last:2", 0).out, "2\n2\n");
 }
@@ -327,12 +332,14 @@ steps:
         refused.contains("big.txt has been overwritten since r/make wrote it"),
         "{refused}"
     );
+
     let plan = dagmar(&project, "run --use-cached r --dry-run", 0).out;
     assert!(
         plan.contains("make  runs: output big.txt changed"),
         "{plan}"
     );
     assert_eq!(project.read("big.txt"), "2\n");
+
     dagmar(&project, "retry r --step make", 0);
     assert_eq!(dagmar(&project, "logs r/last:2", 0).out, "1\n");
 }
@@ -346,12 +353,14 @@ steps:
   last: {needs: [make], command: 'cat out; test -e ok || { sleep 0.1; echo edited > out; false; }'}
 ",
     );
+
     // Otherwise the snapshot of the retry would hold the file.
     project.write(".gitignore", "out\n");
     dagmar(&project, "run --run-id r", 1);
     project.write("ok", "");
     let retried = dagmar(&project, "retry r", 0).err;
     assert_eq!(project.read("out"), "made\n");
+
     let copy = retried
         .lines()
         .find_map(|line| line.split_once("the replaced version is in "));

@@ -44,6 +44,7 @@ fn check_retry(project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput)
     project.write("flow.py", &FLOW.replace("report", "summarize"));
     let retry = dagmar(&["retry", "r"]);
     assert_prints(&retry, 0, RESULT);
+
     let log: serde_json::Value = serde_json::from_str(&dagmar(&["show", "r", "-o", "json"]).out)
         .expect("the run log is JSON");
     assert_eq!(log["steps"]["summarize"]["status"], "SUCCESS");
@@ -71,6 +72,7 @@ fn text_is_converted_by_annotations_and_the_result_is_shown() {
         0,
         "  result      Thursday 1.10: 6.0\n",
     );
+
     project.write("values.yaml", "{day: 2026-12-25, version: 2.50}");
     let isolated = project.dagmar(&[
         "run",
@@ -151,6 +153,7 @@ fn help_lists_the_parameters_of_a_pipeline() {
         "{help:?}"
     );
     assert_prints(&help, 0, "  dagmar run flow.py -p day=2026-12-01\n");
+
     project.write(
         "a.yaml",
         "{parameters: {n: 3, _own: 1}, steps: {a: {command: 'true'}}}",
@@ -169,6 +172,7 @@ fn errors_precede_the_run_and_name_their_cause() {
             expected,
         );
     };
+
     check(&["-p", "day=soon"], "parameter day must be date");
     check(
         &["-p", "day=2026-12-24", "-p", "rate=1"],
@@ -207,6 +211,7 @@ fn one_step_runs_with_recorded_or_given_inputs() {
     );
     assert_prints(&project.dagmar(&RUN), 0, RESULT);
     assert_prints(&step(&["--from", "r"]), 0, "scaling 4.0 on Thursday 1.10");
+
     let function = [
         "run",
         "flow.py:prepare",
@@ -238,6 +243,7 @@ fn the_cli_builds_the_same_graph_as_the_program() {
             .code,
         Some(0)
     );
+
     let read = |name| std::fs::read(project.path(name)).expect("the graph is written");
     assert_eq!(read("cli.graph"), read("program.graph"));
 }
@@ -253,6 +259,7 @@ fn a_yaml_result_is_recorded_as_an_expression() {
         0,
         "  result 3\n",
     );
+
     let log = project.run_log("r").expect("the run exists");
     assert_eq!(
         log["result"],

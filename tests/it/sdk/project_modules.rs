@@ -84,6 +84,7 @@ steps:
     for item in [0, 1, 3, 4] {
         assert_imported(&project, &format!("each[{item}].work"), "old");
     }
+
     let log = log(&project, "each[4].work");
     assert!(
         log.contains("helper.py has changed since the run was submitted"),
@@ -129,6 +130,7 @@ fn a_module_that_a_step_has_written_is_imported_from_disk() {
         let project = project(&format!("steps:\n  {steps}\n"));
         let run = project.dagmar(&["run", "--run-id", "r"]);
         assert_eq!(run.code, Some(0), "{run:?}");
+
         let log = log(&project, "use");
         assert!(log.lines().any(|line| line == "new"), "{steps}\n{log}");
         let is_certain = steps.contains("trace") || steps.contains("steps.write");

@@ -17,6 +17,7 @@ fn squares(project: &TestProject, numbers: &str, address: Option<&str>) -> Comma
             .env("PATH", ""),
         None => command.env("DAGMAR_BIN", project.command(&[]).get_program()),
     };
+
     command
         .current_dir(project.path(""))
         .env("DAGMAR_PRM_numbers", numbers);
@@ -67,6 +68,7 @@ fn compile_writes_a_graph_or_returns_diagnostics() {
     let Err(Error::Invalid(diagnostics)) = compile(Step::shell("true").needs(["missing"])) else {
         panic!("the pipeline is invalid");
     };
+
     let first = diagnostics.iter().next().unwrap();
     assert!(
         first.severity == Severity::Error && first.message.contains("missing"),

@@ -63,6 +63,7 @@ fn connect_callers(cluster: &Cluster, grpc: &GrpcClient) -> Vec<(char, Connectio
         grpc.block_on(connection::connect(&addresses, &credentials))
             .unwrap()
     };
+
     let mut callers = vec![('n', with_token(&grpc.connect(), "forged"))];
     let path = cluster.project.path("caller.pem");
     for (letters, scope) in [("vsoaw", "--namespace own"), ("VSOAW", "--all-namespaces")] {
@@ -77,6 +78,7 @@ fn connect_callers(cluster: &Cluster, grpc: &GrpcClient) -> Vec<(char, Connectio
             callers.push((letter, connect(&path)));
         }
     }
+
     let authority = CertificateAuthority::open(&cluster.project.path("c")).unwrap();
     let last = MemberCertificate::read(&path).unwrap();
     let peer = MemberName {
@@ -132,12 +134,14 @@ fn every_method_admits_exactly_its_callers() {
             own.push(in_own.map_or(*letter, |_| '.'));
             other.push(in_other.map_or(*letter, |_| '.'));
         }
+
         if !CLUSTER_SERVICES.contains(&service) && !CLUSTER_METHODS.contains(&method) {
             assert!(
                 !other.contains(char::is_lowercase),
                 "{name} crosses namespaces: {other}"
             );
         }
+
         let is_change = !READING_VERBS.iter().any(|verb| method.starts_with(verb));
         // Uploads and steps of signing in change no state; the snapshot has their rules.
         if is_change && own.contains('A') && !["Blob", "Login"].contains(&service) {

@@ -146,6 +146,7 @@ fn pipes_devices_and_huge_files_in_a_virtual_environment_block_no_worker() {
             ),
         );
     }
+
     cluster
         .project
         .write("requirements.txt", &"-r requirements.txt\n".repeat(100));
@@ -248,12 +249,14 @@ fn deeply_nested_directories_are_removed_and_abort_no_worker() {
     let nest = "import os\nfor _ in range(19000): os.mkdir('d'); os.chdir('d')\n";
     cluster.project.write("nest.py", nest);
     assert_succeeds(&cluster, "steps: {a: {command: 'python3 nest.py'}}");
+
     let is_nested = |name: &String| {
         cluster
             .project
             .path(&format!("w/workspaces/{name}/d"))
             .exists()
     };
+
     let is_clean = || !cluster.project.list("w/workspaces").iter().any(is_nested);
     wait_until("the directories are removed", || is_clean().then_some(()));
     assert_succeeds(&cluster, "steps: {a: {command: 'true'}}");
@@ -304,10 +307,12 @@ steps: {a: {secrets: [KEY], command: 'true'}}
             Some(0)
         );
     }
+
     wait_until("both commands run", || {
         (cluster.project.read("host/asked") == "\n\n").then_some(())
     });
     assert_succeeds(&cluster, "steps: {a: {command: 'true'}}");
+
     // Had this run waited for a command, that one would have missed its deadline.
     cluster.project.write("host/go", "");
     assert_eq!(cluster.dagmar(&["wait", "one", "two"]).code, Some(0));

@@ -102,6 +102,7 @@ fn roles_and_revocations_apply_to_existing_credentials_and_survive_a_restart() {
         as_user(&cluster, "pool set db 1 --on anna"),
         "anna needs the role operator",
     );
+
     succeed(&cluster, "member set anna operator");
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
@@ -109,9 +110,11 @@ fn roles_and_revocations_apply_to_existing_credentials_and_survive_a_restart() {
     succeed(&cluster, "token revoke anna");
     assert_refused(as_user(&cluster, "ls --on anna"), "you were removed");
     assert_refused(redeem(&cluster, "again"), "you were removed");
+
     let denied = parse(&succeed(&cluster, "cluster audit --outcome denied -o json"));
     assert!(denied.iter().any(|it| it["method"] == "Join"), "{denied:?}");
     assert!(denied.iter().all(|it| it["caller"] == "anna"), "{denied:?}");
+
     succeed(&cluster, "member rm anna");
     succeed(&cluster, "token create viewer --name anna");
     assert_refused(
@@ -138,6 +141,7 @@ fn the_admin_of_a_namespace_sees_only_its_members_and_runs() {
             .get_ref()
             .live_run_count
     };
+
     assert_eq!(["stranger", "viewer --namespace ml"].map(live_runs), [1, 0]);
     succeed(
         &cluster,
@@ -149,6 +153,7 @@ fn the_admin_of_a_namespace_sees_only_its_members_and_runs() {
         0,
         "the context is in ml"
     );
+
     let members = parse(&stdout(lead("member ls -o json")));
     assert_eq!(
         Json::from_iter(members.iter().map(|it| it["name"].clone())),
@@ -163,6 +168,7 @@ fn the_admin_of_a_namespace_sees_only_its_members_and_runs() {
         lead("token create admin --name boss"),
         "admin in the whole cluster",
     );
+
     stdout(lead("token create admin --name deputy --namespace ml"));
     succeed(&cluster, "token revoke stranger");
     succeed(&cluster, "token revoke deputy");
@@ -198,11 +204,13 @@ fn a_fleet_token_bounds_its_workers_and_ends_with_a_revoked_one() {
         command.stderr(File::create(cluster.project.path(&format!("{name}.log"))).unwrap());
         RunningCommand::start(command)
     };
+
     let wait_for_log = |name: &str, text: &str| {
         wait_until(text, || {
             cluster.project.read(&format!("{name}.log")).find(text)
         });
     };
+
     let _liar = start("liar", "zone=b");
     wait_for_log("liar", "does not allow the label zone=b");
     assert!(
@@ -210,6 +218,7 @@ fn a_fleet_token_bounds_its_workers_and_ends_with_a_revoked_one() {
         "it claims to have joined"
     );
     assert!(succeed(&cluster, "cluster audit --method Lease -o json").contains("zone=b"));
+
     let _workers = ["stolen", "honest"].map(|name| {
         let worker = start(name, "zone=a");
         wait_until("it has joined", || {

@@ -26,6 +26,7 @@ fn links_in_the_state_directory_are_not_followed() {
     let source = TestProject::with(ONE_STEP);
     assert_eq!(source.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(source.dagmar(&["export", "r"]).code, Some(0));
+
     let export = source.sibling_path("r.tar");
     let links = [
         "live",
@@ -96,6 +97,7 @@ steps:
     );
     let program = env!("CARGO_BIN_EXE_test-dagmar");
     cluster.project.write("inner.yaml", ONE_STEP);
+
     // The steps of a local run are no cluster steps, wherever that run was started.
     cluster.project.write(
         "nested.yaml",
@@ -103,6 +105,7 @@ steps:
     );
     let result = cluster.dagmar(&["run", "--run-id", "r", "-p", &format!("program={program}")]);
     assert_eq!(result.code, Some(1), "{result:?}");
+
     for step in ["r/plain", "r/cleared"] {
         let output = cluster.dagmar(&["logs", step]).out;
         assert!(output.contains("needs --on or --local"), "{step}: {output}");

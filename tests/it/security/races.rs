@@ -58,6 +58,7 @@ fn a_worker_of_another_namespace_cannot_report_fences_before_they_are_granted() 
             .send(lease_request(Sequenced { sequence, message }))
             .expect("the stream is open");
     };
+
     send(FromWorker::Hello(Box::new(Hello {
         worker: WorkerId(0xbad),
         protocol_version: PROTOCOL_VERSION,

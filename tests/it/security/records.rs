@@ -126,6 +126,7 @@ fn a_run_from_elsewhere_loads_no_program() {
     let author = TestProject::new();
     author.write("flow.py", PROGRAM);
     assert_exit(author.dagmar(&["run", "flow.py", "--run-id", "r"]), 1, &[]);
+
     author.write(".dagmar/runs/r/0/planted.py", "");
     author.write(".dagmar/runs/r/0/logs/planted.py", "");
     assert_success(author.dagmar(&["export", "r"]));
@@ -134,6 +135,7 @@ fn a_run_from_elsewhere_loads_no_program() {
     assert_success(imported.dagmar(&["import", &author.sibling_path("r.tar")]));
     assert!(!imported.path(".dagmar/runs/r/0/planted.py").exists());
     assert!(!imported.path(".dagmar/runs/r/0/logs/planted.py").exists());
+
     let copied = TestProject::new();
     copy_state(&author, &copied);
 
@@ -188,6 +190,7 @@ fn a_dry_run_executes_no_secret_command() {
             "{plan:?}"
         );
     }
+
     assert_exit(
         project.dagmar(&["run", "--use-cached", "r"]),
         0,
@@ -252,6 +255,7 @@ fn a_copied_state_directory_runs_nothing_unasked() {
             .contains("r was not started in this directory"),
         "{cancelled:?}"
     );
+
     let cluster = reader.dagmar(&["dev", "env"]);
     assert!(
         cluster.err.contains("was not created in this directory"),
@@ -267,6 +271,7 @@ fn text_of_a_record_cannot_control_the_terminal() {
     const HOSTILE: &str = "\u{1b}[2J\u{9b}\u{202e}\nx";
     let cluster = Cluster::with(ONE_STEP);
     assert_success(cluster.dagmar(&["run", "--run-id", "plain"]));
+
     let (addresses, credentials) = contexts::find(&cluster.address, None).unwrap();
     let client = Client::connect(&addresses, &credentials).unwrap();
     let plain = client.run_log(&RunId::new("plain")).unwrap();

@@ -41,6 +41,7 @@ fn revocation_ends_exactly_the_streams_of_its_token_on_a_shared_connection() {
     let [leader, follower] = ["leader", "follower"].map(|role| address_of(&cluster, role));
     let dagmar = |line: &[&str]| cluster.dagmar(line, &leader);
     assert_success(dagmar(&["run", "--detach", "--run-id", "r"]));
+
     let [anna, eve] = ["anna", "eve"].map(|name| create_viewer_token(dagmar, name));
     let clients = [&leader, &follower].map(|address| GrpcClient::new(address));
     let mut unaffected = Vec::new();
@@ -58,12 +59,14 @@ fn revocation_ends_exactly_the_streams_of_its_token_on_a_shared_connection() {
             }
         }
     }
+
     let id = eve.split('.').nth(2).expect("a token contains its id");
     assert_success(dagmar(&["token", "revoke", id]));
     for (grpc, stream) in revoked {
         let status = grpc.drain(stream).expect_err("the stream is ended");
         assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
     }
+
     assert_success(dagmar(&["approve", "r/ask"]));
     for (grpc, stream) in unaffected {
         grpc.drain(stream)

@@ -35,12 +35,14 @@ fn a_secret_reaches_its_step_and_nothing_else() {
     project.write(".env", &format!("API_TOKEN={TOKEN}\nKEY={KEY}\n"));
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
+
     let logs = project.dagmar(&["logs", "r/use"]);
     assert!(logs.out.starts_with("token ***\n***"), "{}", logs.out);
     assert_eq!(
         project.dagmar(&["logs", "r/other"]).out,
         "API_TOKEN=***\nKEY=***\n*** unset\n"
     );
+
     let show = project.dagmar(&["show", "r", "-o", "json"]);
     assert!(show.out.contains("bad ***"), "{}", show.out);
     let forms = [TOKEN, KEY, "YW5hcnkt", "c2Vjb25k"];
@@ -113,9 +115,11 @@ steps:
     project.write(".env", "K=\"canary_o'clock\"\n");
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
+
     let logs = project.dagmar(&["logs", "r/a"]);
     assert_eq!(logs.out, "declare -x K=\"***\"\n+ : '***'\n+ set +x\n");
     assert_eq!(project.dagmar(&["logs", "r/b"]).out, "of-***\n");
+
     let show = project.dagmar(&["show", "r", "-o", "json"]);
     assert!(show.out.contains("of-***"), "{}", show.out);
     assert!(!show.out.contains("canary_o'"), "{}", show.out);
@@ -146,6 +150,7 @@ steps:
             .code,
         Some(0)
     );
+
     wait_until("the step runs", || {
         cluster.project.path("began").exists().then_some(())
     });
@@ -155,6 +160,7 @@ steps:
             .lines()
             .any(|line| line.contains("second") && line.contains("ready"))
     };
+
     Cluster::kill(&mut second);
     wait_until("the worker is disconnected", || {
         (!is_ready(&cluster)).then_some(())
@@ -164,6 +170,7 @@ steps:
     wait_until("the worker is back", || is_ready(&cluster).then_some(()));
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+
     let show = cluster.dagmar(&["show", "r", "-o", "json"]).out;
     assert!(show.contains("***") && !show.contains(KEY), "{show}");
 }
@@ -199,6 +206,7 @@ fn secrets_can_come_from_a_program() {
     project.write(".gitignore", "of-*");
     project.write("of-KEY", "a canary\n");
     assert_secret_is_passed(&project, &[]);
+
     let project = TestProject::with(&pipeline_with_secret("{type: 'exec:test'}", "KEY"));
     let response = r#"echo '{"protocol": 1, "result": {"secrets": {"KEY": "a canary"}}}'"#;
     project.write(".gitignore", "dagmar-test");
@@ -252,6 +260,7 @@ steps:
         "{}",
         run.err
     );
+
     let expected = "ab\"cd\nef|-----BEGIN\nA=inside\n-----END|canary/81x=Kp77|${PART}\\n|";
     assert_eq!(project.read("got"), expected);
     let logs = project.dagmar(&["logs", "r/a"]);

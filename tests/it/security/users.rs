@@ -28,6 +28,7 @@ fn a_live_run_is_closed_to_others_whatever_the_umask() {
         (mode(&socket) == 0o600).then_some(())
     });
     assert_eq!(mode(&project.path(".dagmar")), 0o700);
+
     for lock in [".dagmar/live/.claims", ".dagmar/live/r/lock"] {
         assert_eq!(mode(&project.path(lock)), 0o600, "{lock}");
     }

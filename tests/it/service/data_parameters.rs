@@ -81,6 +81,7 @@ fn data_reaches_steps_once_and_is_reused_by_later_runs() {
         std::fs::create_dir(target.project.path("other")).unwrap();
         target.project.write("other/a", "three");
         assert!(run(target, "second", &["-p", "data=./other/"]).starts_with("three-cat other "));
+
         target.project.write("other/a", "edited");
         let again = run(target, "again", &["--from", "second"]);
         assert!(again.starts_with("three-cat other "), "{again}");
@@ -101,11 +102,13 @@ fn only_a_changed_file_is_stored_again() {
                 .project
                 .write(&format!("raw/{number}"), &format!("{number:1000}"));
         }
+
         run(target, "first", &[]);
         let before = stored_blobs(target);
         target.project.write("raw/a", "uno");
         assert!(run(target, "second", &[]).starts_with("uno-cat"));
         assert!(!before.contains(&Digest::of(b"uno").to_string()));
+
         // A pack of one file is that file's blob.
         assert!(stored_blobs(target).contains(&Digest::of(b"uno").to_string()));
     });
@@ -154,6 +157,7 @@ fn a_service_reads_no_path_and_starts_no_run_without_its_data() {
                 .err()
                 .map(|error| error.code)
         };
+
         assert_eq!(submit_with(Value::text("/etc")), Some(Code::Usage));
         let unknown = Digest::of(b"unknown");
         let tree = TreeRef {

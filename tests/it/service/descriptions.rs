@@ -22,6 +22,7 @@ steps:
         target.wait(&run);
         let shown = target.dagmar(&["show", "r/each[0].fit"]).out;
         assert!(shown.contains("\nFits <b>\nin \\u{1b}[31mred\n"), "{shown}");
+
         let svg = target.dagmar(&["graph", "r", "-o", "svg"]).out;
         assert!(
             svg.contains("<title>each: done\nOne for each item</title>"),
@@ -68,6 +69,7 @@ steps:
             [&steps["cached"], fit, &steps["plan"], generated]
                 .map(|step| step["attempts"].as_array().unwrap().len())
         };
+
         assert_success(target.dagmar(&["run", "--run-id", "first"]));
         target
             .project

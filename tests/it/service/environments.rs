@@ -56,6 +56,7 @@ fn each_step_names_the_packages_that_were_installed_when_it_started() {
         let host = TestProject::new();
         install(target, &host);
         assert_exit(target.dagmar(&["run", "--run-id", "r"]), 1, &[]);
+
         let log = run_log(target.dagmar(&["show", "r", "-o", "json"]));
         let packages = |log: &Json, step| environment(log, step)["python"]["packages"].clone();
         assert_eq!(packages(&log, "first"), json!({ "tiny-tool": "1.0" }));
@@ -90,6 +91,7 @@ fn an_environment_outlives_another_run_that_had_it_and_is_exported() {
             assert_success(target.dagmar(&["run", "--run-id", run]));
         }
         assert_success(target.dagmar(&["rm", "removed"]));
+
         let log = run_log(target.dagmar(&["show", "r", "-o", "json"]));
         assert!(environment(&log, "a")["architecture"].is_string(), "{log}");
 
@@ -97,6 +99,7 @@ fn an_environment_outlives_another_run_that_had_it_and_is_exported() {
         let other = TestProject::new();
         let file = target.project.path("r.tar");
         assert_success(other.dagmar(&["import", file.to_str().unwrap()]));
+
         let imported = run_log(other.dagmar(&["show", "r", "-o", "json"]));
         assert_eq!(imported["environments"], log["environments"]);
     });

@@ -49,12 +49,14 @@ fn the_run_log_is_streamed_as_json() {
                 .collect::<Result<_, _>>()?;
             Ok(serde_json::from_str(&text).unwrap())
         };
+
         let full = run_log("r", "", 0).unwrap();
         assert_eq!(
             (&full["run_id"], &full["status"]),
             (&json!("r"), &json!("SUCCESS"))
         );
         assert_eq!(full, json_of(target, &["show", "r"]));
+
         let steps = run_log("r", "fit", 1).unwrap()["steps"].clone();
         assert_eq!(steps, json!({ "fit": full["steps"]["fit"] }));
         for (run, path, attempt, code) in [
@@ -87,12 +89,14 @@ fn runs_are_compared() {
                 max_steps,
             })
         };
+
         assert_eq!(diff("b", 0).unwrap().steps, []);
         let changed = diff("c", 1).unwrap();
         assert_eq!(
             (changed.steps[0].path.as_str(), changed.omitted_step_count),
             ("load", 1)
         );
+
         let left = Some("1".into());
         let right = Some("2".into());
         let cause = &changed.causes[0];
@@ -100,6 +104,7 @@ fn runs_are_compared() {
             (cause.kind(), &*cause.name),
             (v1::CauseKind::Parameter, "rate")
         );
+
         let subject = "parameter rate".into();
         assert_eq!(
             cause.difference,
@@ -134,11 +139,13 @@ fn artifacts_are_traced_and_downloaded() {
             };
             service.lineage(request)
         };
+
         let found = lineage(&raw.sha256[..8].to_uppercase()).unwrap();
         // `model.txt` has the same content.
         let [fit, load] = &found.steps[..] else {
             panic!("{found:?}")
         };
+
         assert_eq!(
             (&*fit.run_id, &*fit.step, &*load.step),
             ("b", "fit", "load")
@@ -156,6 +163,7 @@ fn artifacts_are_traced_and_downloaded() {
         let store = BlobStore::open(temp.path()).unwrap();
         service.download_blobs(&[blob], &store).unwrap();
         assert_eq!(store.content(blob).unwrap(), b"raw 1\n");
+
         let missing = service.download_blobs(&[Digest::of(b"other")], &store);
         assert_eq!(missing.unwrap_err().code, Code::NotFound);
     });

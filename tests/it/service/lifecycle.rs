@@ -44,6 +44,7 @@ fn runs_are_resolved_and_listed() {
         ] {
             target.wait(&target.start(run, &["-p", exit]));
         }
+
         let resolve = |reference| service.resolve(reference).unwrap().to_string();
         assert_eq!(
             ["etl-2", "tr", "@latest", "@failed"].map(resolve),
@@ -66,6 +67,7 @@ fn runs_are_resolved_and_listed() {
                 .map(|run| run.run_id.to_string())
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(list(&[], 10), ["train", "etl-2", "etl-1"]);
         assert_eq!(list(&[], 2), ["train", "etl-2"]);
         assert_eq!(list(&[RunStatus::Failed], 10), ["etl-1"]);
@@ -97,6 +99,7 @@ fn a_watcher_sees_the_end_and_the_output_stays_readable() {
                 })
             ));
         }
+
         let fragments = service.logs(&run, LogQuery::default()).unwrap();
         let output: Vec<u8> = fragments
             .iter()

@@ -67,6 +67,7 @@ fn each_item_and_attempt_has_its_own_metrics() {
                 "metrics": { "val/Loss": c * attempt + 2, "worst": "NaN" },
             })
         };
+
         let latest = rows(target.dagmar(&["metrics", "r", "-o", "json"]));
         assert_eq!(
             latest,
@@ -116,6 +117,7 @@ fn each_item_and_attempt_has_its_own_metrics() {
             target.dagmar(&["logs", "r/each[1].fit:2"]).out,
             "half a line\n"
         );
+
         let shown = target.dagmar(&["show", "r"]).out;
         assert!(
             shown.contains("val/Loss=42 (of 3)") && !shown.contains("log\t"),
@@ -136,6 +138,7 @@ fn metrics_are_visible_while_a_step_runs_and_after_it_is_cancelled() {
                 (rows[0]["status"] == status && rows[0]["metrics"]["loss"] == 0.5).then_some(())
             })
         };
+
         wait_for("running");
         assert!(target.dagmar(&["show", "r"]).out.contains("a  loss=0.5"));
         target.dagmar(&["cancel", "r"]);
@@ -168,16 +171,19 @@ fn a_long_series_stays_out_of_the_run_log_and_is_downsampled_on_request() {
                 let mut response = target.service.metrics(&request).and_then(collect_metrics)?;
                 Ok::<_, dagmar_common::error::Error>(response.attempts.remove(0).metrics.remove(0))
             };
+
             let whole = wait_until("the log has arrived", || {
                 read("a", 0).ok().filter(|metric| metric.points.len() > 1)
             });
             assert!(whole.points.iter().map(|point| point.index).eq(0..40_000));
+
             let sampled = wait_until("the log is readable", || {
                 read("a", 50).ok().filter(|metric| metric.points.len() > 1)
             });
             assert_eq!((sampled.count, &*sampled.last_json), (40_000, "39999"));
             assert!(sampled.points.len() <= 50 && sampled.points.contains(&whole.points[12_345]));
             assert_eq!(read("typo", 0).unwrap_err().code, Code::NotFound);
+
             let entries: Vec<_> = target.service.run_log(&run).unwrap().entries.collect();
             assert!(format!("{entries:?}").len() < 4_000, "{entries:?}");
         },
@@ -217,6 +223,7 @@ fn series_are_imported_and_exported() {
     let expected = json!([[1, 1], [2, 2], [3, 3]]);
     let read = |run| ["metrics", run, "--series", "-o", "json"];
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+
     wait_until("the series has arrived", || {
         (curve(cluster.dagmar(&read("r"))) == expected).then_some(())
     });

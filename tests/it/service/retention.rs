@@ -42,6 +42,7 @@ fn a_policy_selects_the_runs_to_remove() {
             };
             target.service.remove(request)
         };
+
         let selected = |policy| remove(policy, true).unwrap().run_ids;
         let any = RetentionPolicy::default;
         let failed = RetentionPolicy {
@@ -113,6 +114,7 @@ fn nothing_is_removed_if_one_run_cannot_be() {
                 code
             );
         }
+
         assert_eq!(
             target.service.remove(by_id(&[])).unwrap_err().code,
             Code::Usage
@@ -137,6 +139,7 @@ fn garbage_collection_deletes_only_unreferenced_blobs() {
                 .collect_garbage(request)
                 .map(|response| response.blob_count)
         };
+
         assert_eq!(collect(None, false).unwrap_err().code, Code::Usage);
         // A blob that is never submitted.
         let blob = dagmar_common::ids::Digest::of(b"orphan");
@@ -146,6 +149,7 @@ fn garbage_collection_deletes_only_unreferenced_blobs() {
             .upload(&|_| {}, &mut |sink| sink.put_bytes(blob, content.to_vec()))
             .unwrap();
         assert_eq!(collect(Some(Span::from_secs(3600)), false), Ok(0));
+
         crate::support::project::wait_until("the blob is old enough", || {
             (collect(Some(Span(0)), true) == Ok(1)).then_some(())
         });

@@ -67,6 +67,7 @@ fn a_retry_runs_failed_and_changed_steps_and_says_why() {
             &retried,
             &[&reasons[..], &["r retry 1: 1 step keeps its result"]].concat(),
         );
+
         let outputs = ["a", "b", "other"].map(|step| output_of(target, step));
         assert_eq!(outputs, ["a1\na2\n", "b1\nb2\n", "7\n"]);
         assert_contains(&dagmar(target, "retry r", 1).err, &["has changed since"]);
@@ -118,10 +119,12 @@ fn another_project_with_the_same_file_name_is_not_used() {
     let cluster = Cluster::with("steps: {a: {command: 'cat f; exit 1'}}");
     cluster.project.write("f", "first\n");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+
     let other = TestProject::with("steps: {a: {command: 'cat f'}}");
     other.write("f", "second\n");
     let retried = other.dagmar(&["retry", "r", "--on", &cluster.address]);
     assert_contains(&retried.err, &["r is from another project"]);
+
     let named = other.dagmar(&["retry", "r", "pipeline.yaml", "--on", &cluster.address]);
     assert_eq!(named.code, Some(0), "{named:?}");
     assert_eq!(
@@ -155,9 +158,11 @@ steps:
                 ],
             );
         }
+
         let retried = dagmar(target, "retry r --keep-successful", 0).err;
         assert_contains(&retried, &["pay keeps its result: not idempotent"]);
         assert_eq!(output_of(target, "pay"), "paid\n");
+
         dagmar(target, "retry r --step pay", 0);
         assert_eq!(output_of(target, "pay"), "paid\npaid\n");
     });
@@ -183,6 +188,7 @@ steps:
             &dagmar(target, "retry r", 1).err,
             &["2 steps keep their results"],
         );
+
         target
             .project
             .write("pipeline.yaml", &pipeline.replace("sh last.sh", "'true'"));
@@ -209,6 +215,7 @@ fn the_service_plans_a_retry_with_the_recorded_code() {
                 .map(|step| step.action())
                 .collect::<Vec<_>>())
         };
+
         let plan =
             |run, steps| plan(run, steps).map_err(|error: dagmar_common::error::Error| error.code);
         let keep = StepAction::Reuse;

@@ -44,6 +44,7 @@ fn an_ended_run_has_a_diagram_failures_and_items() {
                 })
                 .unwrap()
         };
+
         let whole = diagram(&[]);
         let [_, each, fit, _] = &whole.nodes[..] else {
             panic!("{whole:?}")
@@ -62,6 +63,7 @@ fn an_ended_run_has_a_diagram_failures_and_items() {
             (&*whole.edges[0].source, &*whole.edges[0].target),
             ("first", "each")
         );
+
         let folded = diagram(&["each"]).nodes;
         assert!(folded.len() == 3 && folded[1].is_folded && folded[1].end_time == each.end_time);
 
@@ -94,6 +96,7 @@ fn an_ended_run_has_a_diagram_failures_and_items() {
             };
             target.service.items(&request)
         };
+
         let labels = |order_by, offset| {
             let items = items("each", order_by, offset).unwrap().items;
             items
@@ -102,9 +105,11 @@ fn an_ended_run_has_a_diagram_failures_and_items() {
                 .collect::<Vec<_>>()
                 .join(" ")
         };
+
         assert_eq!(labels("", 0), "2 9 10 7");
         assert_eq!(labels("metric.loss", 0), "7 9 10 2");
         assert_eq!(labels("argument.size", 1), "7 9 10");
+
         let table = items("each", "", 0).unwrap();
         assert_eq!(
             [table.argument_names, table.metric_names],
@@ -163,12 +168,14 @@ steps:
             table.counts.map(|counts| (counts.active, counts.waiting)),
             Some((1, 2))
         );
+
         let request = v1::GetDiagramRequest {
             run_id: "r".into(),
             folded: Vec::new(),
         };
         let map = target.service.diagram(&request).unwrap().nodes.remove(0);
         assert_eq!((map.counts, map.end_time), (table.counts, None));
+
         target.dagmar(&["cancel", "r"]);
         target.wait(&run);
     });

@@ -72,6 +72,7 @@ steps:
             make.cache.unwrap().reasons,
             ["no earlier run has a result for this step"]
         );
+
         let hit = get(target, "second", "make").unwrap();
         assert_eq!(sources(&hit), [("make.sh", 0)]);
         let hit = hit.cache.unwrap();
@@ -86,6 +87,7 @@ steps:
             (StepKind::Python, "Fits the model")
         );
         assert_eq!(sources(&fit), [("steps.py", 3)]);
+
         let inputs = fit
             .inputs
             .iter()
@@ -150,6 +152,7 @@ steps:
         assert_success(target.dagmar(&["approve", "r/ask"]));
         target.wait(&run);
         assert!(step("ask").approval.unwrap().approved);
+
         let map = step("each").row.unwrap();
         let item = step("each[1]").row.unwrap();
         assert_eq!((map.frame_count, map.counts.unwrap().succeeded), (2, 2));
@@ -162,6 +165,7 @@ steps:
             (StepKind::Command, NodeStatus::Succeeded)
         );
         assert_eq!(state("pick.slow.b"), (StepKind::Stub, NodeStatus::Skipped));
+
         for path in [
             "",
             "other",

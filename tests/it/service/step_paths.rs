@@ -72,6 +72,7 @@ fn commands_print_items_in_brackets() {
                 assert!(!output.out.contains(dotted), "{arguments:?}: {output:?}");
             }
         }
+
         assert_eq!(
             target.dagmar(&["logs", &step]).out,
             format!("in {FAILED}\n")
@@ -107,6 +108,7 @@ fn only_the_run_log_has_dot_paths() {
                 &[&format!("write it as '{FAILED}'")],
             );
         }
+
         let request = v1::GetRunLogRequest {
             run_id: "r".into(),
             path: DOTTED.into(),

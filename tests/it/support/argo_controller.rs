@@ -55,6 +55,7 @@ impl<'a> FakeArgoController<'a> {
             let value = value.expect("each parameter has a value").to_owned();
             parameters.insert(text(&parameter["name"]), value);
         }
+
         let run = run.to_owned();
         let pods = Vec::new();
         let failing_pods = Vec::new();
@@ -95,6 +96,7 @@ impl<'a> FakeArgoController<'a> {
                 .all(|it| inputs.contains_key(&text(&it["name"]))),
             "{name}"
         );
+
         if template["container"].is_object() {
             let tries = template["retryStrategy"]["limit"]
                 .as_str()
@@ -108,6 +110,7 @@ impl<'a> FakeArgoController<'a> {
             }
             return self.run_pod(&template, inputs);
         }
+
         let phase = match template["dag"]["tasks"].as_array() {
             Some(tasks) => self.run_dag(tasks, inputs),
             None => self.run_steps(&list(&template["steps"]), inputs),
@@ -138,6 +141,7 @@ impl<'a> FakeArgoController<'a> {
                     .filter_map(|word| word.split_once('.'))
                     .all(|(name, _)| ended.contains_key(name))
             };
+
             let index = pending
                 .iter()
                 .position(is_due)
@@ -151,11 +155,13 @@ impl<'a> FakeArgoController<'a> {
             } else {
                 (Phase::Omitted, Values::new())
             };
+
             for (output, value) in outputs {
                 scope.insert(format!("tasks.{name}.outputs.parameters.{output}"), value);
             }
             ended.insert(name, phase);
         }
+
         let has_failed = ended
             .values()
             .any(|phase| matches!(phase, Phase::Failed | Phase::Errored));
@@ -173,6 +179,7 @@ impl<'a> FakeArgoController<'a> {
         {
             return (Phase::Skipped, Values::new());
         }
+
         let items = task["withParam"].as_str().map(|items| {
             let items = substitute(items, scope);
             serde_json::from_str::<Vec<Json>>(&items).expect("`withParam` is a list")
@@ -180,11 +187,13 @@ impl<'a> FakeArgoController<'a> {
         let Some(items) = items else {
             return self.invoke(task, scope);
         };
+
         let mut phase = if items.is_empty() {
             Phase::Skipped
         } else {
             Phase::Succeeded
         };
+
         for item in items {
             let mut scope = scope.clone();
             scope.insert("item".to_owned(), item.to_string());
@@ -215,10 +224,12 @@ impl<'a> FakeArgoController<'a> {
         let argv = list(&container["command"])
             .into_iter()
             .chain(list(&container["args"]));
+
         // Kubernetes unescapes `$$` to `$`.
         let argv = argv.map(|word| substitute(&text(&word), &scope).replace("$$", "$"));
         let argv: Vec<String> = argv.collect();
         assert_eq!(argv[0], "/dagmar/dagmar");
+
         let last = argv.last().cloned().unwrap_or_default();
         if self.failing_pods.contains(&last) {
             return (Phase::Errored, Values::new());
@@ -248,12 +259,14 @@ impl<'a> FakeArgoController<'a> {
             };
             command.env(text(&variable["name"]), value);
         }
+
         let result = RunningCommand::start(command).wait();
         let phase = if result.code == Some(0) {
             Phase::Succeeded
         } else {
             Phase::Failed
         };
+
         let outputs = list(&template["outputs"]["parameters"])
             .into_iter()
             .map(|output| {
@@ -282,6 +295,7 @@ impl<'a> FakeArgoController<'a> {
             };
             values.iter().map(qualify).collect::<Values>()
         };
+
         scope.extend(named("workflow", &self.parameters));
         scope.extend(named("inputs", inputs));
         scope

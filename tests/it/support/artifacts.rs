@@ -30,6 +30,7 @@ pub fn check_artifact_flow(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
     let output = dagmar(&["run", "--run-id", "r"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(dagmar(&["logs", "r/sum"]).out, "1,2\n1,2\n1,2\n0\n");
+
     let shown = dagmar(&["show", "r"]).out;
     assert!(shown.contains("data/a.csv (4 bytes)"), "{shown}");
     let record: Json = serde_json::from_str(&dagmar(&["show", "r", "-o", "json"]).out)
@@ -44,6 +45,7 @@ pub fn check_artifact_flow(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
             .map(|entry| json!([entry["stage"], entry["name"]]))
             .collect::<Vec<_>>()
     };
+
     assert_eq!(data("make"), [json!(["put", "data/a.csv"])]);
     let expected = ["bergen.txt", "data/a.csv", "oslo.txt"].map(|name| json!(["get", name]));
     assert_eq!(data("sum"), expected);

@@ -90,6 +90,7 @@ impl<'a> EditedProject<'a> {
             .chain(flags.split_whitespace());
         let output = self.dagmar(&Vec::from_iter(arguments));
         assert_eq!(output.code, Some(0), "{}", output.err);
+
         let log = serde_json::from_str(&output.out).expect("stdout is the run log");
         CachedRun {
             id,

@@ -96,6 +96,7 @@ pub fn blocks(page: &str, text: &str) -> Vec<Block> {
             }
             continue;
         };
+
         let indent = &line[..line.len() - content.len()];
         let body = lines
             .by_ref()
@@ -168,6 +169,7 @@ impl Terminal {
             .env("HOME", self.home.path(""))
             .env("COLUMNS", "120")
             .env_remove("DAGMAR_LOG");
+
         // With it, `print` writes a line in pieces, and the engine's progress can come between them.
         command.env_remove("PYTHONUNBUFFERED");
         command
@@ -323,6 +325,7 @@ pub fn normalize_word(word: &str) -> String {
             word.to_owned()
         };
     }
+
     let parts: Vec<&str> = word.split('-').collect();
     let [first, second, number] = parts[..] else {
         let trimmed = word.trim_matches(|it: char| ",.:;()".contains(it));
@@ -339,6 +342,7 @@ pub fn normalize_word(word: &str) -> String {
             () => word.to_owned(),
         };
     };
+
     let is_word = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_lowercase());
     match () {
         () if is_word(first) && is_word(second) && is_digits(number) => "RUN".to_owned(),
@@ -357,6 +361,7 @@ pub fn run_in_parallel<T: Sync + RefUnwindSafe>(cases: &[T], run_case: fn(&T)) {
         }
         failed
     };
+
     let failed = std::thread::scope(|scope| {
         let threads = [(); 2].map(|()| scope.spawn(work));
         threads

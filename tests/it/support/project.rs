@@ -67,6 +67,7 @@ impl TestProject {
         let project = TestProject::with(pipeline);
         project.write("go", "");
         assert_eq!(project.dagmar(&["run", "--run-id", "other"]).code, Some(0));
+
         project.remove("go");
         project.remove("ran");
         let owner = project.start_run("r");

@@ -49,6 +49,7 @@ fn read_all() -> BTreeMap<String, String> {
             fs::read_to_string(entry.path()).unwrap_or_default(),
         )
     };
+
     entries
         .filter(|entry| entry.file_type().is_file())
         .map(read)

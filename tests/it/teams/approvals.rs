@@ -21,17 +21,20 @@ fn only_an_uninvolved_member_with_the_role_approves() {
   other: {type: approval}",
     );
     assert_success(cluster.dagmar(&["namespace", "create", "ml"]));
+
     add_member(&cluster, "sam", "submitter", "ml");
     for name in ["anna", "bob", "cleo", "dora"] {
         add_member(&cluster, name, "operator", "ml");
     }
     let dagmar = |member, line| as_member(&cluster, member, line);
     assert_success(dagmar("anna", "run --run-id r --detach"));
+
     for decision in ["approve r/gate", "approve r/gate --reject"] {
         assert_refused(dagmar("sam", decision), "requires the operator role");
     }
     assert_refused(dagmar("anna", "approve r/gate"), "by a second person");
     assert_success(dagmar("anna", "cancel r"));
+
     dagmar("anna", "wait r");
     assert_refused(
         dagmar("anna", "retry r --mark-succeeded gate -m ok"),
@@ -44,9 +47,11 @@ fn only_an_uninvolved_member_with_the_role_approves() {
             .contains("dagmar approve")
             .then_some(())
     };
+
     let _retry = start_as_member(&cluster, "bob", "retry r");
     wait_until("the next generation asks", asks);
     assert_success(dagmar("bob", "approve r/gate --reject"));
+
     let _step_retry = start_as_member(&cluster, "cleo", "retry r --step gate");
     wait_until("the step asks again", asks);
     for involved in ["anna", "bob", "cleo"] {
@@ -86,6 +91,7 @@ fn a_child_of_a_deployed_run_and_its_reproduction_need_a_second_person() {
         .write("outer.yaml", "steps: {call: {type: run, pipeline: inner}}");
     assert_success(cluster.dagmar(&["deploy", "pipeline.yaml", "--name", "inner"]));
     assert_success(cluster.dagmar(&["deploy", "outer.yaml"]));
+
     for name in ["anna", "bob"] {
         add_member(&cluster, name, "submitter", "default");
     }

@@ -62,6 +62,7 @@ fn changes_and_refusals_are_recorded_without_values_or_credentials() {
     let bob = api_token(&cluster, "viewer", "bob", "default");
     assert_success(cluster.dagmar(&["run", "--run-id", "r", "-p", "word=hunter2", "--detach"]));
     assert_success(cluster.dagmar(&["ls"]));
+
     let grpc = GrpcClient::new(&cluster.address);
     assert!(!cancel(&grpc, &bob, "r") && cancel(&grpc, &anna, "r"));
     assert!(!cancel(&grpc, &anna, "missing"));
@@ -78,6 +79,7 @@ fn changes_and_refusals_are_recorded_without_values_or_credentials() {
         "(local token) GetBackup succeeded",
     ];
     assert_eq!(summaries(&records), expected);
+
     for record in &records[2..5] {
         let found = json!([record["address"], record["namespace"], record["details"]]);
         assert_eq!(found, json!(["127.0.0.1", "default", {"run_id": "r"}]));
@@ -93,6 +95,7 @@ fn the_admin_of_a_namespace_pages_through_its_records_only() {
     for (pool, namespace) in [("a", "ml"), ("b", "default"), ("c", "ml")] {
         assert_success(cluster.dagmar(&["pool", "set", pool, "1", "--namespace", namespace]));
     }
+
     let grpc = GrpcClient::new(&cluster.address);
     let token = api_token(&cluster, "admin", "mia", "ml");
     let mut service = AuditServiceClient::new(with_token(&grpc.connect(), &token));
@@ -121,6 +124,7 @@ fn unauthenticated_calls_are_counted() {
     let cluster = Cluster::with(IDLE_PIPELINE);
     let grpc = GrpcClient::new(&cluster.address);
     assert!((0..200).all(|_| !cancel(&grpc, "forged", "r")));
+
     let records = wait_until("all calls are counted", || {
         let records = records(|| cluster.dagmar(&AUDIT));
         let calls: u64 = records
@@ -173,6 +177,7 @@ fn records_survive_a_failover_and_a_restore_from_an_older_backup() {
     for name in others.iter() {
         cluster.destroy(name);
     }
+
     let restore = [
         "coordinator",
         "restore",
@@ -181,6 +186,7 @@ fn records_survive_a_failover_and_a_restore_from_an_older_backup() {
         "d/coordinator-1",
     ];
     assert_success(cluster.project.dagmar(&restore));
+
     cluster.dev(&["start", names[0]]);
     assert_eq!(records(|| cluster.dagmar(&AUDIT, &first)), before);
 }

@@ -96,6 +96,7 @@ fn no_method_shows_or_changes_another_namespace() {
             rule.path
         );
     }
+
     // The same calls do find the canaries with a role.
     succeed(&cluster, "member set eve viewer --namespace canary-team");
     let path = "/dagmar.v1.RunService/GetProgress";
@@ -123,11 +124,13 @@ fn a_worker_reaches_a_namespace_only_while_it_has_a_lease_there() {
         grpc.block_on(blobs.get_cache_salt(v1::GetCacheSaltRequest {}))
             .is_ok()
     };
+
     assert_eq!(
         ["canary-team", "etl", "default"].map(reaches),
         [true, false, false]
     );
     assert_success(cluster.dagmar(&["cancel", "r", "--namespace", "canary-team"]));
+
     wait_until("its access ends", || {
         (!reaches("canary-team")).then_some(())
     });

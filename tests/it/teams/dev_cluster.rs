@@ -28,6 +28,7 @@ fn roles_and_revocations_apply_on_a_follower_and_after_a_restore() {
         assert_eq!(output.code, Some(0), "{line}: {output:?}");
         output.out.trim().to_owned()
     };
+
     succeed("namespace create ml");
     succeed("run --run-id canary --detach");
     let tokens = ["anna", "mia --namespace ml", "revoked"]
@@ -53,6 +54,7 @@ fn roles_and_revocations_apply_on_a_follower_and_after_a_restore() {
         "d/coordinator-1",
     ];
     assert_success(cluster.project.dagmar(&restore));
+
     cluster.dev(&["start", "coordinator-1"]);
     wait_until("it serves", || {
         cluster.dagmar(&["ls"], &first).out.find("canary")

@@ -84,6 +84,7 @@ fn runs_with_one_id_stay_separate_across_a_restart() {
     ok(&cluster, "ml", "run --run-id twin -p word=ml");
     assert_refused(&cluster, "default", "show twin", "not found");
     assert!(!ok(&cluster, "default", "ls --all").contains("twin"));
+
     ok(&cluster, "default", "run --run-id twin -p word=default");
     wait_until_stored(&cluster, "c/namespaces/ml/history", "ml-text");
     wait_until_stored(&cluster, "c/history", "default-text");
@@ -113,6 +114,7 @@ fn files_are_neither_found_by_their_hash_nor_collected_in_another_namespace() {
     let is_readable = || ask("BlobService/GetBlobs").contains(&STANDARD.encode("same-text\n"));
     ok(&cluster, "ml", "run --run-id r -p word=same");
     assert!(is_missing() && !is_readable());
+
     ok(&cluster, "default", "run --run-id r -p word=same");
     assert!(!is_missing() && is_readable());
 
@@ -156,11 +158,13 @@ fn pipelines_start_and_trigger_those_of_their_namespace() {
     );
     ok(&cluster, "ml", "pool set db 1");
     assert_refused(&cluster, "default", "pool rm db", "db");
+
     for team in TEAMS {
         assert_refused(&cluster, team, "pipeline show load", "not deployed");
         ok(&cluster, team, "deploy load.yaml");
         ok(&cluster, team, "deploy report.yaml");
     }
+
     ok(&cluster, "ml", "run pipeline.yaml");
     wait_until("the trigger fires", || {
         ok(&cluster, "ml", "ls --all")
@@ -193,6 +197,7 @@ fn a_submission_reaches_neither_another_namespace_nor_its_logs() {
     };
     let mut submission = Submission::from_record(original.record, original.graph, RequestId(1));
     assert!(forged.steps[0].attempts[0].log.is_some());
+
     submission.context = RunContext {
         namespace: "ml".into(),
         ..Default::default()
@@ -264,6 +269,7 @@ fn removing_a_run_withdraws_its_undelivered_alerts() {
         ok(&cluster, team, &format!("run --run-id r --tag {team}-tag"));
         ok(&cluster, team, "rm r --dry-run");
     }
+
     ok(&cluster, "ml", "rm r");
     ok(&cluster, "default", "cluster backup file");
     assert_eq!(
@@ -289,6 +295,7 @@ fn a_restore_ends_only_the_run_whose_own_history_has_it() {
             .project
             .dagmar(&["coordinator", "restore", "file", "--data", "c"]),
     );
+
     cluster.start_coordinator();
     ok(&cluster, "ml", "wait twin");
     ok(&cluster, "default", "approve twin");
@@ -300,6 +307,7 @@ fn only_an_empty_namespace_is_removed_and_its_files_go_with_it() {
     ok(&cluster, "ml", "deploy pipeline.yaml");
     ok(&cluster, "ml", "run pipeline.yaml --run-id finished");
     ok(&cluster, "ml", "pipeline rm pipeline");
+
     // This waits until the run has left the state.
     ok(&cluster, "ml", "rm finished --dry-run");
     assert_refused(&cluster, "default", "namespace rm ml", "is not empty");
@@ -310,6 +318,7 @@ fn only_an_empty_namespace_is_removed_and_its_files_go_with_it() {
             .flatten()
             .any(|it| it.file_type().is_file())
     };
+
     assert!(has_files());
     ok(&cluster, "default", "namespace rm ml");
     wait_until("its files are gone", || {

@@ -15,6 +15,7 @@ fn a_quota_holds_steps_and_runs_until_it_is_raised() {
     let dagmar = |line: &str| cluster.dagmar(&Vec::from_iter(line.split(' ')));
     assert_success(dagmar("run"));
     assert_success(dagmar("namespace set default --cpus 0.5 --runs 1"));
+
     let too_large = "needs 1 CPU, but namespace default has a quota of 0.5 CPUs";
     assert_exit(dagmar("run --run-id one --detach"), 0, &[too_large]);
     assert_success(dagmar("run --run-id two --detach"));
@@ -46,6 +47,7 @@ fn a_runaway_run_fails_at_the_state_limit_and_the_cluster_continues() {
             "{{m: {{type: map, iterate_on: xs, iterate_as: x{level}, branch: {{steps: {steps}}}}}}}"
         );
     }
+
     let runaway = format!(
         "parameters: {{xs: {:?}}}\nsteps: {steps}",
         Vec::from_iter(0..1_000)
@@ -124,6 +126,7 @@ fn a_member_sees_neither_the_workers_nor_the_queue_of_another_namespace() {
             "{line}: {output:?}"
         );
     }
+
     assert!(
         as_member(&cluster, "anna", "namespace set ml --weight 9")
             .err

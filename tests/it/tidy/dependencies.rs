@@ -101,6 +101,7 @@ fn violations(member: &str, crate_manifest: &Table) -> Vec<String> {
             .get("path")?
             .as_str()
     };
+
     let violation = |name| {
         if let Some(directory) = directory(name) {
             return (!matches(allowed, directory))
@@ -164,6 +165,7 @@ fn resolved(selection: &[&str]) -> BTreeSet<String> {
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
+
     let tree = String::from_utf8_lossy(&output.stdout);
     tree.lines()
         .map(|line| line.trim_end_matches(" (*)").to_owned())
@@ -193,6 +195,7 @@ fn forbidden_dependencies_are_found() {
         ""
     );
     assert_eq!(check("worker/core", "dev-dependencies.tokio = '1'"), "");
+
     for (member, manifest, expected) in [
         (
             "common",

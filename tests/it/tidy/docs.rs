@@ -59,6 +59,7 @@ fn broken_citations_are_found() {
     ] {
         assert!(!is_broken(span), "{span}");
     }
+
     for span in ["tests/i", "tests/it/none.rs", "tests/it/main.rs::none"] {
         assert!(is_broken(span), "{span}");
     }

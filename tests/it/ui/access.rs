@@ -22,6 +22,7 @@ fn only_the_methods_of_the_web_ui_are_served() {
             std::io::read_to_string(post(address, token, method, body)).expect("an answer")
         };
         assert!(call("RunService/ListRuns", "{}").starts_with("HTTP/1.1 200"));
+
         for (method, body) in [
             ("AccessService/CreateToken", r#"{"role": "ROLE_ADMIN"}"#),
             ("AccessService/Revoke", r#"{"name": "anna"}"#),
@@ -65,6 +66,7 @@ fn the_browser_gets_the_token_through_a_private_file() {
         fs::metadata(file).expect("it exists").permissions().mode() & 0o077,
         0
     );
+
     ui.signal(Signal::INT);
     assert_success(ui.wait());
     assert!(fs::metadata(file).is_err(), "the file is removed");

@@ -46,6 +46,7 @@ fn check(project: &TestProject, flags: &[&str], dagmar: &dyn Fn(&[&str]) -> Comm
             "{output}"
         );
     }
+
     for (step, city) in [("r/each[0].review", "Oslo"), ("r/each[1].review", "Rome")] {
         assert_eq!(dagmar(&["catalog", "cat", step, "out/plot.txt"]).out, city);
     }
@@ -70,6 +71,7 @@ fn check(project: &TestProject, flags: &[&str], dagmar: &dyn Fn(&[&str]) -> Comm
             .expect(&response);
         serde_json::from_str(body).expect(&response)
     };
+
     for path in ["", "each[1].review"] {
         let response = call(
             "RunService/ExplainRun",
@@ -87,6 +89,7 @@ fn check(project: &TestProject, flags: &[&str], dagmar: &dyn Fn(&[&str]) -> Comm
             prompt["artifacts"][1]["artifact"]["path"],
             "model/model.bin"
         );
+
         let selector = json!({ "runId": "r", "step": "each[1].review", "path": "out/plot.txt" });
         assert_eq!(shown["selector"], selector);
         let found = call("RunService/GetArtifact", json!({ "selector": selector }));

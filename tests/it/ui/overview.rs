@@ -64,6 +64,7 @@ fn runs_are_grouped_filtered_and_brought_to_attention() {
                     .collect::<Vec<_>>(),
             )
         };
+
         let api = Api::start(project, flags);
         assert_success(dagmar("run etl.yaml --run-id good"));
         assert_eq!(dagmar("run etl.yaml --run-id bad -p rows=7").code, Some(1));
@@ -139,6 +140,7 @@ fn a_deployed_pipeline_has_parameters_pages_of_partitions_and_diffs() {
     let pipeline = api.call("PipelineService/GetPipeline", request);
     assert_eq!(pipeline["olderPartitions"], "2026-01-01..2026-01-02");
     assert_eq!(pipeline["newerPartitions"], "2026-01-06..2026-01-08");
+
     let mut names = column(&pipeline["declaredParameters"], "name");
     names.sort_unstable();
     assert_eq!(names, ["day", "rows"]);

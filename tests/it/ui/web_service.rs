@@ -99,6 +99,7 @@ impl Server {
             url.ends_with("/a.html") && !url.contains(&self.token),
             "{url}"
         );
+
         let policy = "sandbox allow-scripts; default-src 'none'";
         get(
             &url,
@@ -125,6 +126,7 @@ impl Server {
         ];
         get(&self.url(json!({ "path": "out/a.html" }), false), &saved);
         get(&self.url(json!({ "path": "out/a.js" }), true), &saved);
+
         // `out/caf\xe9`
         get(
             &self.url(json!({ "rawPath": "b3V0L2NhZuk=" }), false),
@@ -139,6 +141,7 @@ impl Server {
         ] {
             get(&changed, &["1.1 403"]);
         }
+
         let call = format!(
             "content-type: application/json\r\nauthorization: Bearer {}\r\n",
             self.token
@@ -168,6 +171,7 @@ fn a_directory_and_a_bundle_serve_signed_urls() {
     let session = directory.session();
     assert_eq!(session["source"], "RUN_SOURCE_DIRECTORY");
     assert!(offers(&session, "RunService/RetryRun") && offers(&session, "PoolService/ListPools"));
+
     directory.call("PoolService/ListPools", &json!({}));
     directory.check_urls();
 
@@ -176,6 +180,7 @@ fn a_directory_and_a_bundle_serve_signed_urls() {
     let session = bundle.session();
     assert_eq!(session["location"], "r.tar");
     assert!(offers(&session, "RunService/GetRun") && !offers(&session, "RunService/RetryRun"));
+
     bundle.check_urls();
     let url = directory.url(json!({ "path": "out/a.html" }), true);
     bundle.expect("GET", &url, "", &["1.1 403"]);
@@ -194,6 +199,7 @@ fn every_coordinator_and_the_proxy_serve_signed_urls() {
     let address = address_of(&cluster, "follower");
     let dagmar = |line: &[&str]| cluster.dagmar(line, &address);
     assert_success(dagmar(&["run", "--run-id", "r"]));
+
     let follower = Server::at(&address, &create_viewer_token(dagmar, "anna"));
     let session = follower.session();
     assert!(
@@ -201,6 +207,7 @@ fn every_coordinator_and_the_proxy_serve_signed_urls() {
         "{session}"
     );
     assert!(offers(&session, "RunService/GetRun") && !offers(&session, "RunService/RetryRun"));
+
     follower.check_urls();
     let url = follower.url(json!({ "path": "out/a.html" }), true);
     Server::at(&address_of(&cluster, "leader"), "").expect("GET", &url, "", &["1.1 200"]);
@@ -240,6 +247,7 @@ fn a_range_of_a_large_file_is_read_on_its_own() {
         let length = "content-length: 3000003";
         server.expect("GET", &url, "range: bytes=6000000-\r\n", &[length, "\0end"]);
     };
+
     assert_success(cluster.dagmar(&["run", "--run-id", "r"]));
     assert_success(project.dagmar(&["run", "--run-id", "r"]));
     let path = project.dagmar(&["catalog", "path", "r:large"]).out;

@@ -38,6 +38,7 @@ fn a_worker_low_on_disk_space_accepts_no_steps_and_reports_why() {
         reason.contains("free on the disk of") && reason.contains("--min-free-space"),
         "{reason}"
     );
+
     let table = cluster.dagmar(&["worker", "ls"]).out;
     assert!(
         table.contains("! unhealthy") && table.contains(reason),
@@ -47,9 +48,11 @@ fn a_worker_low_on_disk_space_accepts_no_steps_and_reports_why() {
         cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
         Some(0)
     );
+
     let why = cluster.dagmar(&["why", "r"]).out;
     assert!(why.contains(&format!("full: unhealthy: {reason}")), "{why}");
     assert!(cluster.dagmar(&["top"]).out.contains("1 unhealthy"));
+
     let _healthy = ready_worker(&cluster, "healthy");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(workers_of(&cluster, "r"), ["healthy"]);
@@ -78,6 +81,7 @@ fn a_step_that_can_never_be_staged_fails_with_the_reason() {
         cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
         Some(0)
     );
+
     wait_until("the step has failed", || {
         cluster.dagmar(&["ls"]).out.find("✗ failed")
     });

@@ -30,6 +30,7 @@ fn a_worker_has_its_own_setting_or_that_of_its_coordinator() {
                 .then_some(())
         });
     };
+
     wait_for_settings(&cluster, [300, 60]);
     Cluster::kill(&mut cluster.coordinator);
     let arguments = ["coordinator", "--data", "c", "--listen", &cluster.address];
@@ -49,6 +50,7 @@ fn the_retry_of_an_exclusive_step_waits_for_the_process_on_a_removed_worker() {
         cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
         Some(0)
     );
+
     wait_until("the step has started", || {
         cluster
             .dagmar(&["logs", "r/pay"])
@@ -59,6 +61,7 @@ fn the_retry_of_an_exclusive_step_waits_for_the_process_on_a_removed_worker() {
     let _second = ready_worker(&cluster, "second");
     assert_eq!(cluster.dagmar(&["worker", "remove", "first"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(1));
+
     let _retry = cluster
         .project
         .start(&["retry", "r", "--step", "pay", "--on", &cluster.address]);

@@ -47,6 +47,7 @@ fn a_step_runs_where_its_large_files_are() {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(output.code, Some(0), "{output:?}");
+
     wait_until("the second step runs", || {
         cluster.project.path("began").exists().then_some(())
     });
@@ -56,6 +57,7 @@ fn a_step_runs_where_its_large_files_are() {
             .contains("second already had 3.0 MB of the input files"),
         "{why:?}"
     );
+
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/use"]).out, "3000000\n");
@@ -68,6 +70,7 @@ fn each_step_is_placed_on_a_worker_that_meets_its_requirements() {
     let output = cluster.dagmar(&["run", "--run-id", "early", "--detach"]);
     assert!(output.err.contains("no worker"), "{output:?}");
     assert_eq!(cluster.dagmar(&["cancel", "early"]).code, Some(0));
+
     cluster.start_worker();
     wait_until("the worker has joined", || {
         cluster
@@ -85,6 +88,7 @@ fn each_step_is_placed_on_a_worker_that_meets_its_requirements() {
             .contains("no worker can run one (needs 0.1 CPUs and 1 GPU"),
         "{output:?}"
     );
+
     let why = cluster.dagmar(&["why", "r/four"]);
     assert!(why.out.contains("has no label `zone`"), "{why:?}");
     let _worker = cluster.spawn_worker(&[
@@ -113,6 +117,7 @@ fn each_step_is_placed_on_a_worker_that_meets_its_requirements() {
         .collect();
     assert_eq!(seen[0], "four sees ", "it asked for none");
     assert!(devices == ["0", "1"] || devices == ["1", "0"], "{seen:?}");
+
     let why = cluster.dagmar(&["why", "r/three"]);
     assert!(why.out.contains("big: has 0 GPUs free"), "{why:?}");
     let queue = cluster.dagmar(&["top"]);
@@ -121,6 +126,7 @@ fn each_step_is_placed_on_a_worker_that_meets_its_requirements() {
         queue.out.contains(row) && queue.out.contains("1 busy, 1 too small"),
         "{queue:?}"
     );
+
     cluster.project.write("go", "");
     let followed = cluster.dagmar(&["logs", "-f", "r"]);
     assert_eq!(followed.code, Some(0), "{followed:?}");
@@ -148,12 +154,14 @@ fn a_step_runs_where_its_secrets_are() {
             .contains("needs 1 CPU and the secret `API_TOKEN`"),
         "{output:?}"
     );
+
     let why = cluster.dagmar(&["why", "r"]);
     assert!(why.out.contains("with `--secret API_TOKEN`"), "{why:?}");
     let _second =
         cluster.spawn_worker(&["--data", "v", "--name", "second", "--secret", "API_TOKEN"]);
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "13\n");
+
     let show = cluster.dagmar(&["show", "r", "-o", "json"]);
     assert!(show.out.contains("second"), "{show:?}");
 }
@@ -175,6 +183,7 @@ fn a_worker_is_drained_and_removed() {
         Some(workers(&cluster)).filter(|all| all.len() == 2)
     });
     assert_eq!(listed[0]["resources"]["licences"], 3, "{listed:?}");
+
     let table = cluster.dagmar(&["worker", "ls"]);
     assert!(table.out.contains("licences 0/3"), "{table:?}");
     let drained = cluster.dagmar(&["worker", "drain", "a"]);
@@ -186,12 +195,14 @@ fn a_worker_is_drained_and_removed() {
     );
     assert_eq!(workers(&cluster)[0]["drains"], false);
     assert_eq!(cluster.dagmar(&["worker", "remove", "a"]).code, Some(0));
+
     let ended = other.wait();
     assert!(
         ended.err.contains("the coordinator rejected this worker"),
         "{ended:?}"
     );
     assert_eq!(workers(&cluster).len(), 1);
+
     let unknown = cluster.dagmar(&["worker", "drain", "a"]);
     assert!(unknown.err.contains("not found"), "{unknown:?}");
     assert_eq!(

@@ -85,6 +85,7 @@ fn an_at_most_once_step_survives_a_worker_that_had_not_started_it() {
             .code,
         Some(0)
     );
+
     cluster
         .worker
         .as_ref()
@@ -93,6 +94,7 @@ fn an_at_most_once_step_survives_a_worker_that_had_not_started_it() {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let result = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(result.code, Some(0), "{result:?}");
+
     wait_until("the frozen worker has the step", || {
         let workers = cluster.dagmar(&["worker", "ls", "-o", "json"]);
         workers.out.contains("\"steps\": 1").then_some(())
@@ -122,6 +124,7 @@ fn a_step_on_a_silent_worker_is_shown_as_running_by_a_new_coordinator() {
         why.out.contains("attempt 1 is running on worker"),
         "{why:?}"
     );
+
     cluster
         .worker
         .as_ref()
@@ -150,6 +153,7 @@ fn dev_stop_ends_the_steps_of_a_killed_worker_too() {
         assert_eq!(output.code, Some(0), "{arguments:?}: {output:?}");
         output.out
     };
+
     dev(&["--detach"]);
     let environment = dev(&["env"]);
     let address = environment
@@ -161,6 +165,7 @@ fn dev_stop_ends_the_steps_of_a_killed_worker_too() {
     let token = ["--on", address, "--token-file", "d/coordinator-1/token"];
     let result = project.dagmar(&[&["run", "--detach", "-p", &dir_param], &token[..]].concat());
     assert_eq!(result.code, Some(0), "{result:?}");
+
     wait_until("the step runs", || {
         (project.read("marks") == "began\n").then_some(())
     });

@@ -71,6 +71,7 @@ fn a_job_that_does_not_start_is_cancelled() {
         cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
         Some(0)
     );
+
     let full = [
         "--with",
         r#"exec:here {"full": true}"#,
@@ -104,12 +105,14 @@ fn workers_scale_up_for_queued_steps_and_exit_when_idle() {
         cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
         Some(0)
     );
+
     let scale = |flags: &[&str]| {
         scale(
             &cluster,
             &[&["--with", "exec:here", "--idle", "1s"], flags].concat(),
         )
     };
+
     let output = scale(&["--once", "--", "--queue=long"]).wait();
     assert!(
         output.err.contains("for steps that need 1 CPU and zone=a"),
@@ -120,6 +123,7 @@ fn workers_scale_up_for_queued_steps_and_exit_when_idle() {
         "3 cpus, 1 gpus, 3730 s, --queue=long\n",
         "{output:?}"
     );
+
     wait_until("the first step has run", || {
         let shown = cluster.dagmar(&["show", "r/one"]).out;
         shown.contains("✓ done").then_some(())
@@ -129,6 +133,7 @@ fn workers_scale_up_for_queued_steps_and_exit_when_idle() {
     });
     let scaler = scale(&["--label", "zone=a", "--every", "100ms"]);
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+
     wait_until("no worker is left", || {
         (cluster
             .dagmar(&["worker", "ls", "-o", "json"])
@@ -162,6 +167,7 @@ fn a_rejected_job_blocks_no_other_and_an_unusable_worker_is_not_duplicated() {
         cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
         Some(0)
     );
+
     check_secret_names_reach_jobs(&cluster);
     // The worker's wrapper records its process id, so that the test can kill it.
     let dagmar = cluster
@@ -192,6 +198,7 @@ fn a_rejected_job_blocks_no_other_and_an_unusable_worker_is_not_duplicated() {
         "{output:?}"
     );
     assert_ne!(output.code, Some(0));
+
     wait_until("the scaler reports what the worker lacks", || {
         let output = scale(&cluster, &once).wait();
         output
@@ -209,6 +216,7 @@ fn a_rejected_job_blocks_no_other_and_an_unusable_worker_is_not_duplicated() {
     kill_process(worker.expect("the worker has started"), Signal::TERM)
         .expect("the worker is ours");
     assert_eq!(cluster.project.read("asked"), "1 cpus, 0 gpus, 7320 s, \n");
+
     wait_until("the worker has gone", || {
         (!has_jobs(&cluster.project)).then_some(())
     });

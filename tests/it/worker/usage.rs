@@ -59,9 +59,11 @@ steps:
     let light = used(&steps["light"]);
     assert!(heavy.0 >= 0.2 && (64..128).contains(&heavy.1), "{heavy:?}");
     assert!(light.0 < heavy.0 && light.1 < 64, "{light:?}");
+
     let usage = &steps["heavy"]["attempts"][0]["usage"];
     assert_eq!(usage["requested_cpus"], 0.5);
     assert_eq!(usage["requested_memory_bytes"], 20_000_000);
+
     let shown = project.dagmar(&["show", "r/heavy"]).out;
     for part in [
         "CPUs on average (0.5 CPUs requested)\n",
@@ -99,6 +101,7 @@ steps:
 ");
     let pid = |step| project.dagmar(&["logs", step]).out;
     assert_eq!(pid("r/first"), pid("r/second"));
+
     let first = used(&steps["first"]);
     let second = used(&steps["second"]);
     assert!(first.0 >= 0.3 && first.1 >= 64, "{first:?}");

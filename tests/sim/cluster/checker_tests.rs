@@ -161,6 +161,7 @@ fn a_correct_history_passes() {
     let fence = fixture.submit();
     fixture.report_outcome(fence, TrialStatus::Succeeded);
     assert!(!fixture.check_last_entry(), "applied again after a restart");
+
     fixture
         .guarantee_checker
         .check_record(&fixture.state, RunNo(1), &fixture.lease_checker);
@@ -428,6 +429,7 @@ fn detects_outcomes_under_two_fences_of_one_attempt() {
         .start_message(worker, fence)
         .expect("the trial is leased");
     fixture.report_outcome(fence, TrialStatus::Succeeded);
+
     // This checker has seen the step start a second time before it ended.
     start.fence = Fence(fence.0 + 1);
     let mut lease_checker = LeaseChecker::default();

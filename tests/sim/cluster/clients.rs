@@ -122,6 +122,7 @@ impl Client {
             Some(_) => self.target = env.random.below(env.members.len()),
             None => self.draw_operation(graphs, env),
         }
+
         let timeout = Span::from_millis(env.random.pick(&[500, 2_000, 10_000]));
         self.due = env.now
             + if self.pending.is_some() {
@@ -156,6 +157,7 @@ impl Client {
                 let Some(run) = env.replication_checker.state.runs().nth(nth) else {
                     return;
                 };
+
                 // The history that must be linearizable has only the runs of clients.
                 if env.event_checker.is_deployed(run.number()) {
                     return;
@@ -177,6 +179,7 @@ impl Client {
                 (Operation::Request(Box::new(request)), Some(invocation))
             }
         };
+
         self.last_serial += 1;
         self.pending = Some(PendingRequest {
             serial: self.last_serial,
@@ -221,6 +224,7 @@ impl Client {
                 payload,
             );
         };
+
         match &pending.operation {
             Operation::Query(query) => send(
                 RequestPart::Whole,
@@ -285,6 +289,7 @@ impl Client {
                 else {
                     return;
                 };
+
                 counters.queries += 1;
                 if let Some(invocation) = invocation {
                     env.history.complete(invocation, &run, observed);
@@ -334,6 +339,7 @@ impl Client {
         else {
             return;
         };
+
         counters.staged += u64::from(!request.chunks.is_empty());
         let is_retry = matches!(request.command, Command::RetryStep(_));
         counters.retried += u64::from(is_retry && *reply == Reply::Done);
@@ -355,6 +361,7 @@ impl Client {
         let Some(pending) = &mut self.pending else {
             return;
         };
+
         pending.unconfirmed_chunks = pending.unconfirmed_chunks.saturating_sub(1);
         if pending.unconfirmed_chunks == 0 {
             self.due = env.now;
@@ -384,6 +391,7 @@ fn draw_query(env: &mut SimEnvironment) -> StatusQuery {
     } else {
         env.random.below(count)
     };
+
     let fallback = || RunId::new("wanted-1");
     StatusQuery(
         env.guarantee_checker

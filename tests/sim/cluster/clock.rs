@@ -85,6 +85,7 @@ mod tests {
                 clock.to_local(global) >= local && clock.to_local(BootTime(global.0 - 1)) < local
             );
         }
+
         let mut clock = Clock::draw(&mut random);
         clock.reboot(BootTime(5));
         assert_eq!(

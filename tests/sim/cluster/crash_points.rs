@@ -78,6 +78,7 @@ impl CrashPlan {
             *remaining -= 1;
             return Ok(());
         }
+
         let crashed = *crashed;
         self.armed = None;
         if let Some(index) = CRASH_POINTS

@@ -64,6 +64,7 @@ fn pipelines() -> BTreeMap<&'static str, Graph> {
             .graph
             .expect("it is valid")
     };
+
     let plain = compile("steps: {work: {command: [work]}}");
     let pooled = compile(POOLED);
     let pipeline = |period: Option<Period>, is_scheduled: bool, upstream: &[&str], max_runs| {
@@ -100,6 +101,7 @@ fn pipelines() -> BTreeMap<&'static str, Graph> {
         };
         graph
     };
+
     BTreeMap::from([
         ("clock", pipeline(None, true, &[], Some(2))),
         ("follower", pipeline(None, false, &["clock"], Some(1))),
@@ -149,6 +151,7 @@ impl DeployedWorkload {
         if self.wakes_at() > now {
             return;
         }
+
         // A deposed leader may not know it yet.
         let mut leaders: Vec<_> = nodes
             .iter_mut()
@@ -165,6 +168,7 @@ impl DeployedWorkload {
                 self.poll(process.state(), (now, clock), faults_stopped);
             }
         }
+
         for (_, command) in self.in_flight.extract_if(.., |(at, _)| *at <= now) {
             if let Some(node) = &mut leader
                 && let Some(process) = &mut node.process
@@ -181,17 +185,20 @@ impl DeployedWorkload {
         } else {
             clock
         };
+
         let mut commands = self.set_up(state, clock);
         if faults_stopped {
             commands.extend(resume_all(state));
         } else if self.random.chance(1, 4) {
             commands.extend(self.draw_user_command(state, clock));
         }
+
         let size = if faults_stopped {
             3
         } else {
             self.random.below(4) as u32
         };
+
         let is_resized = if faults_stopped {
             state
                 .within_default()
@@ -201,6 +208,7 @@ impl DeployedWorkload {
         } else {
             self.random.chance(1, 8)
         };
+
         commands.extend(is_resized.then(|| Command::SetPool {
             namespace: Namespace::DEFAULT,
             name: POOL.into(),
@@ -209,6 +217,7 @@ impl DeployedWorkload {
         if !faults_stopped && self.random.chance(1, 6) {
             commands.push(self.draw_team_command(state));
         }
+
         let alerts = state.alerts().pending_after(0).into_iter();
         commands.extend(alerts.map(|alert| Command::AlertDone {
             number: alert.number,
@@ -216,10 +225,12 @@ impl DeployedWorkload {
         for work in state.within_default().trigger_work(clock, true) {
             commands.extend(work.commands(clock).expect("UTC exists"));
         }
+
         for launch in state.within_default().launches() {
             commands.push(self.submit(&launch, clock));
         }
         let has_proposals = !commands.is_empty() || !self.in_flight.is_empty();
+
         // The end of a run may trigger another one.
         let is_idle = faults_stopped && !has_proposals && state.runs().next().is_none();
         self.idle_since = is_idle.then(|| self.idle_since.unwrap_or(now));
@@ -251,6 +262,7 @@ impl DeployedWorkload {
                 .map(|name| self.deploy(name, None, clock))
                 .collect();
         }
+
         let requests = (1..).map(|number| RequestId(FIRST_REQUEST - number));
         (BACKFILLED.into_iter().zip(requests))
             .filter(|(name, _)| all.get(name).is_some_and(|it| it.backfills.is_empty()))
@@ -352,6 +364,7 @@ impl DeployedWorkload {
                 change: NamespaceChange::Create(vec![]),
             };
         }
+
         if self.random.chance(1, 3) {
             let namespace = if self.random.chance(1, 2) {
                 team
@@ -365,6 +378,7 @@ impl DeployedWorkload {
             ]);
             return Command::Namespace { namespace, change };
         }
+
         let request = self.request();
         let graph = Graph {
             settings: PipelineSettings::default(),
@@ -413,6 +427,7 @@ impl DeployedWorkload {
         if deployment.trigger() == TriggerKind::Manual {
             deployment.ticket = None;
         }
+
         Command::Submit(SubmitRun {
             request,
             run: submission.run,
@@ -496,6 +511,7 @@ fn each_event_starts_one_run() {
             *total.entry(kind).or_default() += count;
         }
     }
+
     println!("{total:?}");
     // Four kinds of events, and two of stale proposals.
     assert!(

@@ -218,6 +218,7 @@ impl SimEnvironment {
             !state.can_reacquire(number, fence) || self.lease_checker.is_killed(fence),
             "fence {fence} waits and is stopped: {reason:?}"
         );
+
         let is_newest = state
             .worker(number)
             .is_some_and(|view| view.incarnation == incarnation);

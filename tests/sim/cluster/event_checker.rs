@@ -81,11 +81,13 @@ impl Pipeline {
             self.events.entry(event).or_default();
             return;
         };
+
         let length = if period == Period::Hour {
             60 * MINUTE
         } else {
             24 * 60 * MINUTE
         };
+
         let partition = upstream
             .and_then(|it| it.partition)
             .unwrap_or((time.0 / length - 1) as i32);
@@ -225,6 +227,7 @@ impl EventChecker {
             (TriggerKind::Schedule, ..) => Some(Event::Time(run.time)),
             _ => Some(Event::Success(deployment.upstream_runs.concat())),
         };
+
         self.runs.insert(number, run);
         if let Some(event) = event {
             self.pipeline(&deployment.pipeline).fulfil(&event, id);
@@ -250,12 +253,14 @@ impl EventChecker {
             "{} exceeds max_runs",
             run.id
         );
+
         if run.partition.is_some() {
             let count = active()
                 .filter(|other| other.partition == run.partition)
                 .count();
             assert_eq!(count, 1, "{} overlaps another run of its partition", run.id);
         }
+
         if let Some(id) = run.backfill {
             let count = active()
                 .filter(|other| other.backfill == run.backfill)

@@ -135,6 +135,7 @@ impl Simulation {
         if workers == 0 && targets_workers(fault) || needs_peers {
             return;
         }
+
         self.env.counters.faults += 1;
         match fault {
             Fault::Crash => self.plan_crash(node),
@@ -224,6 +225,7 @@ impl Simulation {
         let now = self.env.now;
         let random = &mut self.env.random;
         let point = random.pick(&CRASH_POINTS);
+
         // A snapshot here has one or two chunks, and the next one is far away.
         let skips = match point {
             CrashPoint::OnDisk(
@@ -236,6 +238,7 @@ impl Simulation {
             | CrashPoint::Installed => 0,
             _ => random.below(4) as u32,
         };
+
         let crash = random.pick(&CRASHES);
         let node = &mut self.nodes[node];
         node.machine.crash_plan.arm(point, skips, Crashed(crash));
@@ -265,6 +268,7 @@ impl Simulation {
                 .arm(point, 0, Crashed(crash));
             self.nodes[straggler].disarm_at = now + RARE_CRASH_PLAN_TTL;
         }
+
         for (index, node) in self
             .nodes
             .iter_mut()
@@ -340,6 +344,7 @@ impl Simulation {
         } else {
             random.below(endpoints.len())
         };
+
         let isolated = endpoints[isolated];
         let sides: Vec<bool> = endpoints.iter().map(|_| random.chance(1, 2)).collect();
         for (from, from_side) in endpoints.iter().zip(&sides) {
@@ -356,6 +361,7 @@ impl Simulation {
                 }
             }
         }
+
         if self.env.random.chance(1, 2) {
             // Some connections break at once.
             for stream in self.env.streams.numbers() {
@@ -388,6 +394,7 @@ impl Simulation {
         for machine in &mut self.workers {
             machine.worker.executor.extend_all(SITE_PROCESS_EXTENSION);
         }
+
         let until = self.env.now + SITE_OUTAGE;
         // A leader must last long enough to declare a worker lost.
         self.next_fault = until + Span::from_secs(2);

@@ -38,6 +38,7 @@ impl GuaranteeChecker {
             let known = self.runs.entry(run.clone()).or_insert_with(accepted);
             assert_eq!(known.number, *number, "two runs have the id {run}");
         }
+
         let previous = self.responses.insert(request, reply.clone());
         if let (Reply::Submitted { run, .. }, None) = (reply, &previous) {
             self.accepted.push(run.clone());
@@ -67,6 +68,7 @@ impl GuaranteeChecker {
             RunStatus::Running,
             "run {run} is archived while running"
         );
+
         let nodes = node_records(state, run);
         let has_ended = |node: &NodeRecord| node.status.has_ended();
         assert!(
@@ -74,6 +76,7 @@ impl GuaranteeChecker {
             "run {run} has ended with unfinished nodes"
         );
         assert_outcomes_recorded(run, &nodes, lease_checker);
+
         let record = format!("{:?} {nodes:?}", view.record());
         let accepted = AcceptedRun {
             number: run,
@@ -95,6 +98,7 @@ impl GuaranteeChecker {
                 accepted.record.is_some(),
                 "run {run} was accepted and has no record"
             );
+
             let summary = state
                 .namespaces()
                 .names()
@@ -144,6 +148,7 @@ pub fn assert_outcomes_recorded(run: RunNo, nodes: &[NodeRecord], lease_checker:
             node.path
         );
     }
+
     let nodes: BTreeMap<&str, &NodeRecord> = nodes.iter().map(|node| (&*node.path, node)).collect();
     for (path, attempt, outcome) in lease_checker.outcomes_of(run) {
         let status = match outcome.status {
@@ -151,6 +156,7 @@ pub fn assert_outcomes_recorded(run: RunNo, nodes: &[NodeRecord], lease_checker:
             TrialStatus::Failed(_) => AttemptStatus::Failed,
             TrialStatus::Cancelled => AttemptStatus::Cancelled,
         };
+
         let attempts = nodes.get(&**path).map_or(&[][..], |node| &node.attempts);
         let found = attempts
             .iter()

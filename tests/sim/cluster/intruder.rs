@@ -159,6 +159,7 @@ impl Intruder {
             held,
             ..Hello::default()
         };
+
         // It either serves a namespace without runs, or the victims' namespace without CPUs.
         if self.random.chance(1, 2) {
             hello.namespaces = NamespaceSet::single("red".parse().expect("the name is valid"));

@@ -88,6 +88,7 @@ fn simulate_all(seeds: Range<u64>) -> Statistics {
                 .add(&sim, cpu_seconds);
         }
     };
+
     thread::scope(|scope| {
         let threads = thread::available_parallelism().map_or(1, usize::from);
         for _ in (0..threads) {
@@ -204,6 +205,7 @@ impl Statistics {
         if let Some(checker) = &env.intrusion_checker {
             self.forged_outcomes += checker.forged_outcomes;
         }
+
         for node in nodes {
             let crashes_by_point = node.machine.crash_plan.crashes;
             for (total, count) in self.crashes_by_point.iter_mut().zip(crashes_by_point) {
@@ -293,6 +295,7 @@ impl Statistics {
             self.records > seeds,
             "too few runs finish under these faults"
         );
+
         let replicas = [
             self.halts,
             self.staged,
@@ -318,6 +321,7 @@ impl Statistics {
             self.regained_leases > 0 || seeds < ALL_RARE_SEEDS,
             "no worker regained a lease"
         );
+
         for (point, count) in CRASH_POINTS.iter().zip(self.crashes_by_point) {
             assert!(count > 0 || seeds < ALL_RARE_SEEDS, "no crash at {point:?}");
         }

@@ -148,6 +148,7 @@ impl Node {
         if let Some((_, crashed)) = self.crashes_at.take_if(|(at, _)| *at <= env.now) {
             self.crash(crashed, env);
         }
+
         if !self.is_paused(env.now)
             && let Err(crashed) = self.run_process(env)
         {
@@ -187,6 +188,7 @@ impl Node {
                 {
                     local_worker.start();
                 }
+
                 let node = machine.index;
                 let number = self.incarnation;
                 let id = ProcessId {
@@ -194,6 +196,7 @@ impl Node {
                     incarnation: number,
                     replica: self.replica,
                 };
+
                 // A process may die in its first turn, as in any other.
                 return self
                     .process
@@ -202,6 +205,7 @@ impl Node {
             }
             return Ok(());
         };
+
         machine.crash_plan.reach(CrashPoint::Anywhere)?;
         process.poll_disk(machine, env)?;
         for payload in self.inbox.drain(..) {
@@ -236,6 +240,7 @@ impl Node {
         env.counters.crashes += 1;
         machine.crash_plan.disarm();
         machine.disk.crash(crash, &mut env.random);
+
         // Without power, a machine cannot close its connections.
         let detection_delay = match crash {
             Crash::Process => Span(0),
@@ -245,6 +250,7 @@ impl Node {
         if let Some(local_worker) = &mut machine.local_worker {
             local_worker.crash_with_coordinator(crash == Crash::Power, &mut env.random);
         }
+
         for payload in std::mem::take(&mut self.inbox) {
             self.reject(payload, env);
         }
@@ -253,6 +259,7 @@ impl Node {
         } else {
             env.random.pick(&[1, 1, 500, 5_000])
         };
+
         self.starts_at = env.now + Span::from_millis(millis);
         if crash == Crash::Power {
             self.machine.clock.reboot(env.now);

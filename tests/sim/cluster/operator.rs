@@ -93,6 +93,7 @@ impl Operator {
         let Some(process) = &mut leader.process else {
             return;
         };
+
         for (worker, operation) in self.pending.iter().copied() {
             process.propose(match operation {
                 WorkerOperation::SetDraining(is_on) => Command::Drain {
@@ -102,6 +103,7 @@ impl Operator {
                 WorkerOperation::Remove => Command::RemoveWorker { worker },
             });
         }
+
         leader.next_wake = env.now;
         if let Some((index, successor)) = self.replacing {
             self.advance_replacement(index, successor, nodes, env);

@@ -66,6 +66,7 @@ impl ReplicaProcess {
         if id.incarnation > 1 {
             env.levels[machine.index] = TEST_LEVEL;
         }
+
         let seed = env.random.next();
         let config = MemberConfig {
             replica: ReplicaConfig {
@@ -86,6 +87,7 @@ impl ReplicaProcess {
         if machine.is_single_replica {
             member.campaign();
         }
+
         ReplicaProcess {
             member,
             id,
@@ -502,6 +504,7 @@ impl ReplicaProcess {
                 None => return self.member.report_snapshot(to, false),
             },
         };
+
         if let Some(index) = index {
             env.send(Endpoint::Node(from.node), Endpoint::Node(index), payload);
         }
@@ -531,6 +534,7 @@ impl ReplicaProcess {
         {
             env.replication_checker.compare_checksum(*check);
         }
+
         let replies = self.member.replies();
         let effects = self.member.effects();
         if let Some(batch) = env.replication_checker.on_applied(entry, replies, effects) {
@@ -553,6 +557,7 @@ impl ReplicaProcess {
                     effects,
                 });
             }
+
             env.event_checker.on_applied(&batch, replies, effects);
             for effect in effects {
                 if let Effect::Start { worker, fence } = effect
@@ -570,6 +575,7 @@ impl ReplicaProcess {
                     }
                 }
             }
+
             if let Some(bytes) = &entry.bytes {
                 env.trace.record(env.now, bytes);
             }
@@ -580,6 +586,7 @@ impl ReplicaProcess {
                 )
             });
         }
+
         if env.replication_checker.compares_state_at(index) {
             check_invariants(self.member.state());
             let state = self.member.freeze();

@@ -85,6 +85,7 @@ impl ReplicationChecker {
         } else {
             None
         };
+
         let Some(committed) = self.entries.get(&index) else {
             panic!("entry {index} is applied again, and a durable snapshot covers it");
         };
@@ -100,6 +101,7 @@ impl ReplicationChecker {
             committed.effects, effects,
             "entry {index}: effects differ from the reference"
         );
+
         self.compared_entries += u64::from(batch.is_none());
         batch
     }
@@ -123,6 +125,7 @@ impl ReplicationChecker {
             self.check_fences(&applied.effects);
             self.regained_leases += count_regained_leases(batch, &self.state);
         }
+
         if self.is_exhaustive || index.0.is_multiple_of(CHECK_INTERVAL) {
             check_invariants(&self.state);
         }
@@ -130,6 +133,7 @@ impl ReplicationChecker {
             let hash = state_hash(&self.state.freeze());
             self.hashes.insert(index, hash);
         }
+
         let ApplyOutput {
             replies, effects, ..
         } = applied;

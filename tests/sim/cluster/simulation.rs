@@ -76,6 +76,7 @@ impl Simulation {
             }
             worker
         };
+
         let nodes = (0..voters.len()).map(|index| {
             let local_worker = has_local_worker.then(|| worker(0, &mut random));
             Node::new(index, &voters, local_worker, &mut random)
@@ -86,6 +87,7 @@ impl Simulation {
         } else {
             1 + random.below(4)
         };
+
         let workers = (0..count).map(|index| {
             let worker = worker(index, &mut random);
             WorkerMachine::new(index, worker, &mut random)
@@ -145,6 +147,7 @@ impl Simulation {
             }
             self.step();
         }
+
         if self.env.random.chance(1, 4) {
             self.assert_stays_quiescent(|_| {});
         }
@@ -188,6 +191,7 @@ impl Simulation {
             let state = process.freeze();
             self.env.replication_checker.finish(applied_index, &state);
         }
+
         self.env
             .guarantee_checker
             .finish(&self.env.replication_checker.state);
@@ -221,6 +225,7 @@ impl Simulation {
                 .as_ref()
                 .map(|process| (process.is_up(), process.applied_index()))
         };
+
         let nodes: Vec<_> = self.nodes.iter().map(applied).collect();
         format!(
             "not quiescent: clients waiting: {waiting:?}, workers busy: {busy:?}, replicas \
@@ -252,12 +257,14 @@ impl Simulation {
             self.stalled_steps < BUSY_LOOP_STEPS,
             "busy loop: time does not advance"
         );
+
         self.env.now = self.env.now.max(next);
         let now = self.env.now;
         if !self.faults_stopped && now >= self.next_fault {
             self.inject_fault();
             self.prune_checked_entries();
         }
+
         if self
             .site_outage_at
             .take_if(|at| !self.faults_stopped && *at <= now)
@@ -265,17 +272,20 @@ impl Simulation {
         {
             self.isolate_site();
         }
+
         self.deliver();
         for node in &mut self.nodes {
             if node.next_wake <= now {
                 node.step(&mut self.env);
             }
         }
+
         for machine in &mut self.workers {
             if machine.next_wake <= now {
                 machine.step(&mut self.nodes, &mut self.env);
             }
         }
+
         if let Some(intruder) = &mut self.intruder {
             intruder.step(&mut self.nodes, &mut self.env);
         }
@@ -288,6 +298,7 @@ impl Simulation {
         if let Some(deployed) = &mut self.deployed {
             deployed.step(&mut self.nodes, now, self.faults_stopped);
         }
+
         for client in &mut self.clients {
             client.step(&mut self.graphs, &mut self.env);
         }
@@ -363,6 +374,7 @@ impl Simulation {
                     .log(|| format!("a message from {from:?} to {to:?} is lost")),
             }
         }
+
         for (stream, to) in self.env.due_streams() {
             for _ in 0..self.env.draw_batch_size() {
                 match to {
@@ -384,6 +396,7 @@ impl Simulation {
         else {
             return;
         };
+
         let event = match stream.to_leader.pop_front() {
             Some(message) => StreamEvent::Message(message),
             None => {
@@ -419,6 +432,7 @@ impl Simulation {
         let Some((intruder, stream)) = self.intruder.as_mut().zip(stream) else {
             return;
         };
+
         match stream.to_worker.pop_front() {
             Some(message) => intruder.on_message(number, &message.message),
             None => {
@@ -438,23 +452,27 @@ impl Simulation {
         if let Some(intruder) = &mut self.intruder {
             intruder.leave(&mut self.env);
         }
+
         for node in &mut self.nodes {
             node.machine.crash_plan.disarm();
             node.machine.disk.extra_latency = Span(0);
             node.machine.paused_until = now;
             node.next_wake = now;
         }
+
         for machine in &mut self.workers {
             machine.paused_until = now;
             machine.planned_crash = None;
             machine.next_wake = now;
         }
+
         if self.workers.len() > 1 && self.env.random.chance(1, 4) {
             let index = self.env.random.below(self.workers.len());
             let machine = &mut self.workers[index];
             machine.crash(crate::worker::WorkerFailure::Power, &mut self.env);
             machine.worker.is_gone = true;
         }
+
         for client in self.clients.iter_mut() {
             client.faults_stopped = true;
         }

@@ -83,6 +83,7 @@ impl WorkerMachine {
                 connects.into_iter().chain(daemon).min()
             }
         };
+
         let daemon = daemon.map(|at| at.max(self.paused_until));
         let executor = worker
             .executor
@@ -195,6 +196,7 @@ impl WorkerMachine {
         let Some((plan, failure)) = self.planned_crash.take_if(is_reached) else {
             return;
         };
+
         self.crash(failure, env);
         if plan == WorkerCrashPoint::ExclusiveRunning {
             self.starts_at = env.now + LONG_OUTAGE;

@@ -74,6 +74,7 @@ pub fn retryable_failures(run: &RunView<'_>) -> Vec<String> {
                 condition.section == component.section && condition.finalizer.is_some()
             })
     };
+
     let mut failed = Vec::new();
     for entry in run.node_records() {
         let result = record::unfold::<()>(entry, &mut |entry| {
@@ -101,12 +102,14 @@ pub fn draw_submit(id: RequestId, graphs: &mut GraphPool, random: &mut Random) -
     } else {
         RunId::new(&format!("wanted-{}", random.below(40)))
     };
+
     let graph = graphs.pick(random);
     let chunk_count = if random.chance(1, 4) {
         1 + random.below(4)
     } else {
         0
     };
+
     let (chunks, graph) = match chunk_count {
         0 => (Vec::new(), Payload::Inline(graph)),
         chunk_count => (
@@ -114,6 +117,7 @@ pub fn draw_submit(id: RequestId, graphs: &mut GraphPool, random: &mut Random) -
             Payload::Staged(Digest::of(&graph)),
         ),
     };
+
     let parameters = PARAMETERS.map(|(name, text)| (Arc::from(name), Value::infer(text)));
     let command = Command::Submit(SubmitRun {
         request: id,

@@ -138,6 +138,7 @@ fn a_newer_fence_waits_for_the_process_of_the_older() {
         [3],
         "the older process is still running"
     );
+
     fixture.step(AgentInput::ProcessEnded(outcome(
         Fence(3),
         TrialStatus::Succeeded,
@@ -169,6 +170,7 @@ fn a_process_killed_by_the_worker_has_no_outcome() {
         0,
         "a kill by the worker is reported as an outcome"
     );
+
     let returned = fixture.sent_messages().filter_map(|message| match message {
         FromWorker::Returned(returned) => Some(returned[..].to_vec()),
         _ => None,
@@ -210,6 +212,7 @@ fn no_exclusive_trial_starts_before_an_acknowledgement() {
         fixture.started_fences().is_empty(),
         "no deadline is set yet"
     );
+
     fixture.receive(ToWorker::HeartbeatAck { number: 1 });
     assert_eq!(fixture.started_fences(), [fence]);
 }

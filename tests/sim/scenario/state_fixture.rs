@@ -168,6 +168,7 @@ pub fn submission(
     for step in 0..steps {
         section.node(&format!("s{step}"), NodeKind::Task(TaskNo(0)), true);
     }
+
     graph.sections.push(section.finish());
     let no_parameters: [(Arc<str>, Value); 0] = [];
     SubmitRun {

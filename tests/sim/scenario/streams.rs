@@ -219,6 +219,7 @@ fn an_older_incarnation_is_rejected_as_stale() {
         [STREAM],
         "the connected incarnation is stale"
     );
+
     fixture.connect(THIRD, 1);
     fixture.settle();
     assert_eq!(
@@ -241,9 +242,11 @@ fn a_heartbeat_of_an_unready_worker_closes_the_stream() {
             started_checksum: 0,
         })
     };
+
     fixture.receive(STREAM, 1, heartbeat(0));
     fixture.settle();
     assert_eq!(fixture.closed, [], "the worker is ready");
+
     fixture.member.propose(
         Command::WorkerSuspended {
             worker: WORKER,
@@ -294,6 +297,7 @@ fn a_lost_worker_does_not_get_returned_leases_back() {
         fixture.committed.iter().any(is_lost),
         "the worker was declared lost"
     );
+
     let lease = fixture.member.state().lease(first);
     assert_eq!(lease, None, "the returned lease is not regained");
 }

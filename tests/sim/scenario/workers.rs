@@ -24,6 +24,7 @@ fn a_trial_fails_after_five_worker_crashes() {
     let mut fixture = StateFixture::new();
     fixture.register(ONE, 1, Vec::new());
     assert_eq!(fixture.submit(ExecutionGuarantees::default()).len(), 1);
+
     for crashes in 0..CRASH_LIMIT {
         let granted = fixture.register(ONE, 2 + u64::from(crashes), Vec::new());
         let is_last = crashes + 1 == CRASH_LIMIT;
@@ -42,15 +43,18 @@ fn exclusive_trials_of_a_removed_worker_wait() {
     let mut fixture = StateFixture::new();
     fixture.register(ONE, 1, Vec::new());
     assert_eq!(fixture.submit(EXCLUSIVE).len(), 1);
+
     fixture.register(TWO, 1, Vec::new());
     let granted = fixture.apply(vec![Command::RemoveWorker { worker: ONE }]);
     assert_eq!(granted, [], "the old process may still run");
+
     fixture.now = fixture.now + Span(LOST_AFTER.0 - 1);
     assert_eq!(
         fixture.apply(vec![Command::Continue]),
         [],
         "the old process may still run"
     );
+
     fixture.now = LogTime(fixture.now.0 + 1);
     let granted = fixture.apply(vec![Command::Continue]);
     assert_eq!(
@@ -73,6 +77,7 @@ fn a_drained_worker_that_returns_is_still_drained() {
         [],
         "the worker is draining"
     );
+
     let granted = fixture.apply(vec![Command::Drain {
         worker: ONE,
         enabled: false,
@@ -88,6 +93,7 @@ fn an_older_incarnation_cannot_return_leases() {
     let [(_, fence)] = granted[..] else {
         panic!("one lease is granted: {granted:?}")
     };
+
     fixture.register(
         ONE,
         2,
@@ -177,6 +183,7 @@ fn an_at_most_once_trial_of_a_lost_worker_counts_as_started() {
             .len(),
         1
     );
+
     fixture.register(TWO, 1, Vec::new());
     fixture.apply(vec![Command::WorkerSuspended {
         worker: ONE,
@@ -191,6 +198,7 @@ fn an_at_most_once_trial_of_a_lost_worker_counts_as_started() {
         unsent,
     }]);
     assert_eq!(granted, [], "the trial may have run");
+
     let status = fixture.state.run(RunNo(1)).map(|run| run.status());
     assert_eq!(status, Some(RunStatus::Failed));
 }
@@ -218,6 +226,7 @@ fn no_lease_is_recalled_for_a_reserved_worker() {
         [WorkerNo(0)],
         "ahead"
     );
+
     let is_recall = |effect: &&Effect| matches!(effect, Effect::Recall { .. });
     let recalled = fixture.applied.effects.iter().find(is_recall);
     assert_eq!(recalled, None, "it would only be granted ahead again");
@@ -231,6 +240,7 @@ fn a_reassigned_trial_is_killed_on_its_old_worker() {
     let [(_, fence)] = granted[..] else {
         panic!("one lease is granted: {granted:?}")
     };
+
     fixture.apply(vec![Command::WorkerSuspended {
         worker: ONE,
         session: Session(1),
@@ -248,6 +258,7 @@ fn a_reassigned_trial_is_killed_on_its_old_worker() {
         1,
         "the waiting trial is granted"
     );
+
     let incarnation = Incarnation {
         number: 1,
         nonce: 1,

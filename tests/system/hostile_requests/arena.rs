@@ -185,6 +185,7 @@ impl Arena {
             self.runtime
                 .spawn(send(connection.clone(), path.to_owned(), body))
         };
+
         let calls: Vec<_> = (0..calls).map(spawn).collect();
         wait_until("the excess is refused", || {
             let held = calls.iter().filter(|call| !call.is_finished()).count();
@@ -209,6 +210,7 @@ impl Arena {
         stream
             .set_read_timeout(Some(CALL_TIMEOUT))
             .expect("it is a socket");
+
         // The coordinator need not read all of a request that it refuses.
         let _ = stream.write_all(request.as_bytes());
         let mut response = Vec::new();

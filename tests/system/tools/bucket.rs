@@ -206,6 +206,7 @@ fn serve(mut client: TcpStream, upstream: &str, proxy: &Proxy) -> std::io::Resul
         }
         request.push(byte[0]);
     }
+
     let head = String::from_utf8_lossy(&request).into_owned();
     let length = head.lines().find_map(|line| {
         let (name, value) = line.split_once(':')?;
@@ -222,11 +223,13 @@ fn serve(mut client: TcpStream, upstream: &str, proxy: &Proxy) -> std::io::Resul
         )?;
         client.write_all(reason.as_bytes())
     };
+
     let refuse = |client, status| refuse_with(client, status, "");
     if proxy.protects_history.load(Ordering::Relaxed) && deletes_history(&head, &body) {
         proxy.denied_deletions.fetch_add(1, Ordering::Relaxed);
         return refuse(client, "403 Forbidden");
     }
+
     let fault = proxy.next_fault();
     match fault {
         Some(Fault::Expired) => {
@@ -242,6 +245,7 @@ fn serve(mut client: TcpStream, upstream: &str, proxy: &Proxy) -> std::io::Resul
         }
         Some(Fault::Truncated) | None => {}
     }
+
     if body.starts_with(b"held") {
         proxy
             .held
@@ -250,6 +254,7 @@ fn serve(mut client: TcpStream, upstream: &str, proxy: &Proxy) -> std::io::Resul
             .insert(body.clone());
         drop(proxy.gate.lock());
     }
+
     let head = proxy.truncate_if_due(head, &mut body);
     let mut server = TcpStream::connect(upstream)?;
     let (first, rest) = head.split_once("\r\n").unwrap_or((&*head, ""));

@@ -42,6 +42,7 @@ impl Hosts {
                 && ip(&["-n", name, "link", "set", "eth0", "up"])
                 && ip(&["-n", name, "route", "add", "default", "via", other])
         };
+
         let is_ready = is_created && configure(a, FIRST, SECOND) && configure(b, SECOND, FIRST);
         require(is_ready, "root and iproute2, for network namespaces");
         hosts

@@ -45,6 +45,7 @@ pub fn traced(command: &Command, file: &Path) -> Command {
         probe.is_ok_and(|probe| probe.status.success()),
         "this test needs a working `strace`"
     );
+
     let mut traced = Command::new("strace");
     traced
         .args(["-f", "-y", "-s", "4096", "-e", TRACE_FILTER, "-o"])
@@ -57,6 +58,7 @@ pub fn traced(command: &Command, file: &Path) -> Command {
     if let Some(directory) = command.get_current_dir() {
         traced.current_dir(directory);
     }
+
     for (name, value) in command.get_envs() {
         match value {
             Some(value) => traced.env(name, value),
@@ -83,6 +85,7 @@ pub fn parse_trace(text: &str) -> Vec<Syscall> {
             }));
             continue;
         }
+
         if call.contains(" = -1 E") {
             continue;
         }
@@ -100,6 +103,7 @@ fn parse_call(call: &str) -> Option<Syscall> {
     let (name, arguments) = call.split_once('(')?;
     // `fsync(7</path>)`
     let opened = || Some(arguments.split_once('<')?.1.split_once('>')?.0.to_owned());
+
     // `rename("/from", "/to")`, `renameat(AT_FDCWD</d>, "/from", AT_FDCWD</d>, "/to")`
     let quoted = |at: usize| Some(arguments.split('"').nth(2 * at + 1)?.to_owned());
     Some(match name {
@@ -219,11 +223,13 @@ fn system_calls_are_parsed_and_checked() {
                 8 sendto(4<socket:[9]>, \"hello\", 5, 0, NULL, 0) = 5\n";
     let calls = parse_trace(text);
     assert_eq!(calls.len(), 5, "{calls:?}");
+
     let mut disk = DiskModel::default();
     disk.apply(&calls[0]);
     disk.apply(&calls[1]);
     assert_eq!(disk.unsynced("/d"), ["/d/a.new"]);
     assert!(!disk.is_data_synced("/d/a.new"));
+
     disk.apply(&calls[2]);
     assert!(disk.is_data_synced("/d/a.new"));
     disk.apply(&calls[3]);
@@ -232,6 +238,7 @@ fn system_calls_are_parsed_and_checked() {
         ["/d/a"],
         "the new name is not synced yet"
     );
+
     disk.apply(&Syscall::Sync {
         path: "/d".to_owned(),
     });

@@ -85,6 +85,7 @@ impl Autoscaler {
                 Err(error) => errors.push(error),
             }
         }
+
         self.policy
             .scale_up(clock::boot(), &observed, random_suffix()?, &mut |job| {
                 let submitted =
@@ -135,11 +136,13 @@ impl Autoscaler {
                 "job {job} ended before its worker joined; check the job's log"
             ));
         }
+
         for (job, reason) in &review.unusable_workers {
             self.notices.info(format!(
                 "worker {job} joined but cannot run the steps it was started for: {reason}"
             ));
         }
+
         for requirements in &review.unsatisfiable {
             if self.reported_requirements.insert(requirements.clone()) {
                 self.notices.info(format!(

@@ -99,6 +99,7 @@ impl WorkerTemplate {
                 flags.extend(self.secrets.iter().map(|name| (flag, granted(name))));
             }
         }
+
         flags.extend(
             self.writable_paths
                 .iter()

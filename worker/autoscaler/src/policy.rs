@@ -120,6 +120,7 @@ impl ScalingPolicy {
             let jobs = observed.jobs.keys().filter(is_unproven);
             self.pending.extend(jobs.map(|job| (job.clone(), now)));
         }
+
         let unsatisfiable = observed
             .demand
             .iter()
@@ -127,6 +128,7 @@ impl ScalingPolicy {
         let unsatisfiable = unsatisfiable
             .map(|it| format_requirements(it.cpu_millis, &it.placement))
             .collect();
+
         // First, so that only jobs without a worker are left for the other two.
         let unusable_workers = self.unusable_workers(now, observed);
         PoolReview {
@@ -168,6 +170,7 @@ impl ScalingPolicy {
             }
             classes.insert(prefix, demand.steps);
         }
+
         self.size_limits
             .retain(|class, _| classes.contains_key(class));
         self.previous_demand = Some(classes);
@@ -205,6 +208,7 @@ impl ScalingPolicy {
             Some(_) => 1,
             None => u64::MAX,
         };
+
         // A step that is queued only briefly between two others needs no worker of its own.
         let previous = self
             .previous_demand
@@ -212,6 +216,7 @@ impl ScalingPolicy {
             .map(|classes| classes.get(&prefix).copied().unwrap_or(0));
         let steps = previous.unwrap_or(u64::MAX).min(demand.steps);
         let needed = steps.div_ceil(self.pool.concurrency(demand, self.job_size(demand)));
+
         // If an idle worker cannot take the steps, an identical one would be idle too.
         let is_unusable =
             |worker: &JoinedWorker| worker.is_idle && worker.mismatch(demand).is_some();
@@ -283,6 +288,7 @@ impl ScalingPolicy {
             self.pending.remove(job);
             classes.insert(class_of(job));
         }
+
         for class in classes {
             let failures = self
                 .backoffs
@@ -316,6 +322,7 @@ impl JoinedWorker {
                 SecretLocation::File => format!("the host has no file for the secret `{name}`"),
             });
         }
+
         let (remaining, limit) = self
             .ends_in
             .zip(demand.time_limit)

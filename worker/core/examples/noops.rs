@@ -52,6 +52,7 @@ fn main() {
             },
         }
     };
+
     for batch in 0..BATCHES {
         let fences = batch * BATCH + 1..(batch + 1) * BATCH + 1;
         let starts = fences
@@ -73,11 +74,13 @@ fn main() {
                 outcomes += reported.len();
             }
         }
+
         inputs.push(receive(ToWorker::Recorded(fences.map(Fence).collect())));
         let started_at = Instant::now();
         agent.turn(now, &mut inputs, &mut out);
         elapsed += started_at.elapsed();
     }
+
     assert_eq!(outcomes as u64, BATCH * BATCHES);
     let nanos_per_trial = elapsed.as_nanos() / u128::from(BATCH * BATCHES);
     println!(

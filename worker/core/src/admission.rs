@@ -82,6 +82,7 @@ impl Admission {
             let limit = u64::from(self.capacity_millis) * u64::from(oversubscription);
             request == 0 || self.dispatched_millis + request <= limit
         };
+
         let first = self.waiting.values().find(|start| is_eligible(start))?;
         let fence = if fits(first) {
             first.fence
@@ -91,6 +92,7 @@ impl Admission {
                 .find(|start| start.task.resources.cpu_millis == 0)?
                 .fence
         };
+
         let start = self.waiting.remove(&fence)?;
         self.charge(start.tenant(), start.task.resources.cpu_millis);
         Some(start)
@@ -140,6 +142,7 @@ impl Admission {
             .collect();
         waiting.sort();
         assert_eq!(waiting, queued, "the queue and the table differ");
+
         let used: u64 = dispatched.map(|millis| self.capped_request(millis)).sum();
         assert_eq!(used, self.dispatched_millis, "CPUs of dispatched trials");
         assert_eq!(

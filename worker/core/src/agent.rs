@@ -93,6 +93,7 @@ impl Agent {
                 }
                 RecoveredState::Gone { started } => LeasePhase::Gone { started },
             };
+
             let trial = TrialKey::new(record.run, record.path);
             let mut lease = Lease::new(Some(trial), record.cpu_millis, phase);
             lease.tenant = record.tenant.clone();
@@ -121,6 +122,7 @@ impl Agent {
             }
             out.push(AgentOutput::Run(start));
         }
+
         self.check_residents(out);
         self.send_outbox(out);
         if self.is_stale && self.fences.is_empty() && !self.is_rejoining {
@@ -216,6 +218,7 @@ impl Agent {
                 stream.toggle_started(fence);
             }
         }
+
         if local_session.is_none() {
             let hello = self.hello();
             stream.send(FromWorker::Hello(Box::new(hello)), out);
@@ -244,6 +247,7 @@ impl Agent {
             self.disconnect(DisconnectReason::OutOfOrder, out);
             return;
         }
+
         match message.message {
             ToWorker::HelloResponse(response) => self.on_hello_response(response, out),
             ToWorker::HeartbeatAck { number } => {
@@ -324,6 +328,7 @@ impl Agent {
                 _ => ended.push(fence),
             }
         }
+
         for fence in ended {
             self.report(fence);
         }
@@ -337,6 +342,7 @@ impl Agent {
             self.report(fence);
             return;
         }
+
         if self.is_stale || self.is_shutting_down || self.unhealthy.is_some() {
             self.fences.insert(
                 fence,
@@ -345,6 +351,7 @@ impl Agent {
             self.report(fence);
             return;
         }
+
         let namespace = &start.name.namespace;
         if !self.identity.namespaces.contains(namespace) {
             let reason = format!("this worker does not serve the namespace `{namespace}`");
@@ -355,12 +362,14 @@ impl Agent {
             self.report(fence);
             return;
         }
+
         if start.task.function == Function::Noop {
             self.fences
                 .insert(fence, Lease::new(None, 0, LeasePhase::NoOp(self.now.wall)));
             self.report(fence);
             return;
         }
+
         let trial = TrialKey::from_name(&start.name);
         let others: Vec<Fence> = self.fences.fences_of(&trial).collect();
         let is_older = others.last().is_some_and(|newest| *newest > fence);
@@ -371,6 +380,7 @@ impl Agent {
             self.report(fence);
             return;
         }
+
         for older in others {
             self.return_queued(older);
         }
@@ -381,6 +391,7 @@ impl Agent {
         if let Some(function) = &lease.resident {
             self.residents.touch(function.clone(), self.now.boot);
         }
+
         self.fences.insert(fence, lease);
         if has_process {
             self.admission.park(trial, start);
@@ -463,6 +474,7 @@ impl Agent {
                 _ => {}
             }
         }
+
         if !dispatched.is_empty() {
             out.push(AgentOutput::Recall(dispatched));
         }
@@ -522,6 +534,7 @@ impl Agent {
             Some(StopCause::Cancelled) => outcome.status = TrialStatus::Cancelled,
             None => {}
         }
+
         self.transition(
             fence,
             LeasePhase::Finished(Box::new(enforce_size_limit(outcome))),
@@ -567,6 +580,7 @@ impl Agent {
             let reported = self.fences.iter().filter(|(_, lease)| lease.start_reported);
             stream.check(reported.fold(0, |sum, (fence, _)| sum ^ fence.hash()));
         }
+
         assert!(
             !self.is_stale || queued.is_empty(),
             "a stale worker has a queue"

@@ -75,6 +75,7 @@ impl FileSystemStats {
                 step.before.free_bytes.saturating_sub(self.free_bytes),
             ),
         };
+
         let minimum = match shortage {
             DiskShortage::LowSpace { min_free_bytes } => min_free_bytes
                 .saturating_sub(self.free_bytes)
@@ -82,6 +83,7 @@ impl FileSystemStats {
             DiskShortage::NoInodes => CULPRIT_FILES_MIN,
             DiskShortage::ReadOnly => return None,
         };
+
         let total: u64 = steps.iter().map(|step| amounts(step).0).sum();
         let (index, (written, lost)) = steps
             .iter()
@@ -125,6 +127,7 @@ mod tests {
                 min_free_bytes: mb * MB,
             })
         };
+
         assert_eq!(disk(300, 1_000_000).shortage(None), None);
         assert_eq!(disk(249, 1_000_000).shortage(None), below(250));
         assert_eq!(disk(1, 20).shortage(None), None);
@@ -150,6 +153,7 @@ mod tests {
             });
             disk.culprit(disk.shortage(None).unwrap(), &steps.collect::<Vec<_>>())
         };
+
         assert_eq!(culprit((10_000, 0), &[300, 9_000, 1]), Some(1));
         assert_eq!(
             culprit((10_000, 0), &[3_000, 3_000, 3_001]),

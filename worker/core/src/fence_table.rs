@@ -215,6 +215,7 @@ impl FenceTable {
                 "fence {fence} has no trial"
             );
         }
+
         let with_trial = self
             .leases
             .values()
@@ -225,6 +226,7 @@ impl FenceTable {
             self.trials.len(),
             "a trial lists a fence that is not held"
         );
+
         let mut running = BTreeSet::new();
         for lease in self.leases.values().filter(|lease| lease.is_running()) {
             assert!(

@@ -316,11 +316,13 @@ fn small_trials_do_not_overtake_a_big_one_that_waits() {
     harness.assert_actions("runs 2");
     harness.end_process(2, TrialStatus::Succeeded);
     harness.assert_actions("runs 3");
+
     // A trial that wants more CPUs than there are runs alone.
     harness.end_process(3, TrialStatus::Succeeded);
     harness.assert_actions("runs 5");
     harness.end_process(5, TrialStatus::Succeeded);
     harness.stop_fillers();
+
     // No trial waits any more, so the outcome is sent at once.
     harness.message_count(ToWorker::Start(vec![process(6, "f", 1_000)]));
     harness.end_process(6, TrialStatus::Succeeded);
@@ -359,6 +361,7 @@ fn outcomes_are_delayed_only_while_trials_wait() {
         due,
         Some(BootTime(harness.seconds * 1_000_000) + OUTCOME_BATCH_DELAY)
     );
+
     harness.seconds += 1;
     harness.turn(Vec::new());
     harness.assert_actions("outcomes 1:Succeeded 2:Succeeded");
@@ -417,6 +420,7 @@ fn a_hello_lists_every_fence_and_nothing_follows_before_its_answer() {
         (3, LeaseVerdict::Kill),
     ]);
     harness.assert_actions("stops 3 NotLeased, begun [4], outcomes 1:Succeeded 2:Succeeded, beat");
+
     // The exit of a process that we killed is not an outcome, even with code 0.
     harness.end_process(3, TrialStatus::Succeeded);
     harness.assert_actions("returned 3:true");
@@ -470,6 +474,7 @@ fn cancel_stops_running_trials_and_returns_waiting_ones() {
     harness.assert_actions("stops 1 Cancelled, returned 2:false 3:false");
     harness.message_count(ToWorker::Cancel(vec![Fence(1)]));
     harness.assert_actions("");
+
     // Even with exit code 0 after TERM, since its work may be half done.
     harness.end_process(1, TrialStatus::Succeeded);
     harness.advance(1);
@@ -502,6 +507,7 @@ fn two_fences_of_a_trial_never_run_concurrently() {
         process(6, "b", 1_000),
     ]));
     harness.assert_actions("runs 6");
+
     // A fence older than one in the table never starts.
     harness.message_count(ToWorker::Start(vec![process(7, "a", 1_000)]));
     harness.assert_actions("returned 7:false");
@@ -561,6 +567,7 @@ fn a_new_daemon_restores_its_recorded_fences() {
         cpu_millis: 1_000,
         state,
     };
+
     harness.agent.restore([
         record(1, RecoveredState::Running { stopping: None }),
         record(

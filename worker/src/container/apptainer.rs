@@ -67,6 +67,7 @@ fn resolve(spec: &ContainerSpec) -> Result<(OsString, String), String> {
         }
         return Ok((path.into(), id));
     }
+
     let name = recorded
         .filter(|recorded| recorded.contains('@'))
         .unwrap_or(&spec.image);
@@ -75,6 +76,7 @@ fn resolve(spec: &ContainerSpec) -> Result<(OsString, String), String> {
     } else {
         format!("docker://{name}")
     };
+
     let id = if name.contains('@') {
         name.clone()
     } else {
@@ -89,6 +91,7 @@ pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
     let mount_error = |error| format!("cannot prepare the mounts: {error}");
     let files = PrivateFiles::create().map_err(mount_error)?;
     let mut command = run_as::command(PROGRAM);
+
     // No home directory, /tmp or variables of the host, and no shell expansion of the arguments.
     command.args([
         "--silent",
@@ -97,6 +100,7 @@ pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
         "--no-eval",
         "--no-privs",
     ]);
+
     // Otherwise the container's /tmp is a few megabytes of memory.
     command
         .arg("--workdir")
@@ -108,6 +112,7 @@ pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
             .arg("--mount")
             .arg(files.mount_option(index, mount).map_err(mount_error)?);
     }
+
     // Not as options, since everybody can read the secrets in a command line.
     let passed = variables::of_step(&spec.variables);
     command.envs(passed.map(|(name, value)| (format!("APPTAINERENV_{name}"), value)));
@@ -141,6 +146,7 @@ impl PrivateFiles {
             Source::EmptyDirectory => fs::create_dir(&empty).map(|()| &empty)?,
             Source::EmptyFile => File::create(&empty).map(|_| &empty)?,
         };
+
         // The option is a line of CSV.
         let quoted = |path: &Path| path.to_string_lossy().replace('"', "\"\"");
         let source = quoted(source);

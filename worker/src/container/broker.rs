@@ -110,12 +110,14 @@ impl Broker {
             return Err(Error::new(Code::Forbidden, message)
                 .with_help(format!("chown root:docker {socket} && chmod 660 {socket}")));
         }
+
         let path = Broker::socket_in(root);
         let listen = || {
             let socket = StepSocket::bind(&path)?;
             lchown(&path, None, Some(user.gid))?;
             set_mode(&path, 0o660).map(|()| socket)
         };
+
         let socket = listen().map_err(|error| Error::storage("make", &path, &error))?;
         Ok(Broker {
             socket,
@@ -290,6 +292,7 @@ pub async fn serve(mut arguments: impl Iterator<Item = OsString>) -> io::Result<
             .await
             .map_or(Interrupt::Abandon, |_| Interrupt::Terminate)
     };
+
     let reply = match Engine::connect().await {
         Ok(engine) => Reply::Ended(
             request
@@ -337,6 +340,7 @@ impl Request {
         let Some(RecvAncillaryMessage::ScmRights(outputs)) = control.drain().next() else {
             return Err(io::ErrorKind::InvalidData.into());
         };
+
         // Some files and sockets would obey root where they refuse the client.
         let mut pipes = outputs.filter(|output| {
             rustix::fs::fstat(output).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_fifo())
@@ -369,6 +373,7 @@ impl Request {
         if let Some(invalid) = names.find(|name| !images::is_reference(name)) {
             return Err(format!("`{invalid}` is not a valid name for an image"));
         }
+
         let image = tokio::select! {
             image = images::resolve(engine, &spec) => image?,
             _ = next_interrupt() => return Err("the step was stopped".to_owned()),

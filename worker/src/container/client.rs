@@ -130,6 +130,7 @@ pub async fn run(engine: &Engine, spec: &ContainerSpec, argv: Vec<String>) -> Re
         &user,
         mounts,
     );
+
     // A container does not descend from its client, and would not inherit this.
     if rustix::thread::no_new_privs() == Ok(true) {
         forbid_privileges(&mut body);
@@ -165,6 +166,7 @@ pub async fn execute(
     if attach_stdin {
         tokio::spawn(forward_stdin(attached.input));
     }
+
     let mut size = None;
     let mut exited = Box::pin(engine.follow(name, attached.output));
     let mut samples = Box::pin(engine.usage(name));
@@ -175,6 +177,7 @@ pub async fn execute(
             engine.resize(name, current_size).await;
             size = Some(current_size);
         }
+
         tokio::select! {
             code = &mut exited => break code.map_err(to_message)?,
             Some(sample) = samples.next() => {
@@ -193,6 +196,7 @@ pub async fn execute(
         let limit_mib = spec.limits.memory >> 20;
         eprintln!("dagmar: the container exceeded the step's memory limit ({limit_mib} MiB)");
     }
+
     Ok(ContainerExit {
         code: u8::try_from(code).unwrap_or(u8::MAX),
         image: container_engine::digests(image)
@@ -265,6 +269,7 @@ fn engine_mount(
         Source::EmptyDirectory => (MountType::TMPFS, None),
         Source::EmptyFile => (MountType::BIND, Some("/dev/null".to_owned())),
     };
+
     let typ = Some(typ);
     let target = Some(target.to_string_lossy().into_owned());
     Mount {

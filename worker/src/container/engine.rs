@@ -67,6 +67,7 @@ impl Engine {
         } else {
             "latest"
         };
+
         let options = CreateImageOptionsBuilder::default()
             .from_image(name)
             .tag(tag)
@@ -84,6 +85,7 @@ impl Engine {
             {
                 layers.insert(layer, (done, total));
             }
+
             if last_report.elapsed() >= PROGRESS_INTERVAL {
                 last_report = Instant::now();
                 let sum = |of: fn(&(i64, i64)) -> i64| layers.values().map(of).sum::<i64>() >> 20;
@@ -143,6 +145,7 @@ impl Engine {
                 }
             };
         }
+
         let mut waiting = Box::pin(self.0.wait_container(name, None::<WaitContainerOptions>));
         match waiting.next().await {
             Some(Ok(response)) => Ok(response.status_code),
@@ -164,6 +167,7 @@ impl Engine {
                 .total_usage
                 .filter(|time| *time > 0)?;
             let memory = stats.memory_stats?;
+
             // Resident memory without the page cache, by its names in both versions of cgroups.
             let names = ["anon", "file_mapped", "total_rss", "total_mapped_file"];
             let parts = memory.stats.unwrap_or_default();

@@ -19,6 +19,7 @@ pub fn local_image_id(name: &str, project: &Path) -> Option<String> {
             .into_iter()
             .next();
     }
+
     // A submitter's text becomes part of the request, so the engine must see the task user.
     run_as::impersonate(|| {
         if apptainer::is_own_image(name) {

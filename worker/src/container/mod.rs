@@ -80,11 +80,13 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(&format!("cannot start the async runtime: {error}")),
     };
+
     if first == reaper::REAPER_ARGUMENT {
         let name = arguments.next().and_then(|name| name.into_string().ok());
         runtime.block_on(reaper::reap(name.as_deref()));
         return ExitCode::SUCCESS;
     }
+
     if first == broker::SERVE_ARGUMENT {
         let served = runtime.block_on(broker::serve(arguments));
         return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
@@ -115,6 +117,7 @@ async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
             ));
         }
     };
+
     let no_engine = match env::var_os(BROKER_VARIABLE) {
         Some(socket) => match broker::request(Path::new(&socket), spec, argv.clone()).await? {
             broker::Reply::Ended(exit) => return exit?.report(),
@@ -125,6 +128,7 @@ async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
             Err(reason) => reason,
         },
     };
+
     if may_fall_back {
         apptainer::run(spec, argv)
     } else {

@@ -51,6 +51,7 @@ pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
         target: path.to_owned(),
         is_read_only,
     };
+
     let source = Source::Host(spec.library_source.clone());
     let mut mounts = vec![
         bind(&spec.project, false),
@@ -78,6 +79,7 @@ pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
             .filter(|path| !path.is_empty());
         mounts.extend(inputs.map(|path| bind(Path::new(OsStr::from_bytes(path)), true)));
     }
+
     let socket = env::var_os(variables::DATA_SOCKET).map(PathBuf::from);
     mounts.extend(
         socket

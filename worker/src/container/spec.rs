@@ -134,6 +134,7 @@ pub fn hidden_paths(task: &Task, project: &Path) -> Vec<PathBuf> {
             .filter(|resolved| *resolved != Path::new(""))?;
         Some(project.join(resolved))
     };
+
     let secrets = secrets
         .filter(|name| !name.is_empty())
         .map(|name| project.join(name));
@@ -154,6 +155,7 @@ mod tests {
         for name in [".env", "a.txt"] {
             fs::write(project.join(name), "").unwrap();
         }
+
         let check = |file: &str, expected: &[&str]| {
             let mut task = Task::default();
             task.secrets.source = SecretSource::Dotenv {
@@ -162,6 +164,7 @@ mod tests {
             let expected: Vec<_> = expected.iter().map(|name| project.join(name)).collect();
             assert_eq!(hidden_paths(&task, project), expected, "{file}");
         };
+
         check(".env", &[".dagmar", ".env"]);
         check("none", &[".dagmar"]);
         check("/dev/null", &[".dagmar"]);

@@ -27,6 +27,7 @@ pub async fn forward_stdin(mut input: Pin<Box<dyn AsyncWrite + Send>>) {
             }
         }
     };
+
     // The read blocks even after the container has exited, so the runtime must not wait for it.
     let _ = std::thread::Builder::new()
         .name("stdin".to_owned())

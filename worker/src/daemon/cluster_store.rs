@@ -91,6 +91,7 @@ impl ClusterStore {
                     result => return result,
                 }
             }
+
             *lock(&self.connection) = None;
             let connection = connection::connect(&self.endpoints, &self.credentials).await?;
             let service = BlobServiceClient::new(connection.in_namespace(&self.namespace));
@@ -141,6 +142,7 @@ impl ClusterStore {
         {
             return Ok(store);
         }
+
         check_is_private(&description.url)?;
         let store = if description.url.is_empty() {
             None
@@ -153,6 +155,7 @@ impl ClusterStore {
                 }
             }
         };
+
         let bypassed_at = store.is_none().then(Instant::now);
         *lock(&self.cached) = CachedStore {
             description: Some(description),
@@ -211,6 +214,7 @@ async fn open(description: &v1::GetStoreResponse) -> Result<SharedStore, Error> 
         )
         .with_detail("this worker runs as root"));
     }
+
     let store = SharedStore::open(&description.url)?;
     if store.probe(None).await? == description.store_id {
         return Ok(store);
@@ -237,6 +241,7 @@ impl RemoteStore for ClusterStore {
             self.bypass_if_denied(&fetched);
             failure = Some((shared.url(), fetched));
         }
+
         self.with_service(async |mut service| {
             if let Some(shared) = self.current_store(&mut service).await? {
                 let fetched = match &failure {

@@ -40,6 +40,7 @@ pub fn load_or_join(
             _ => Credentials::Certificate(path),
         });
     }
+
     let address = endpoints.first();
     match (token?, given?) {
         (Some(token), _) => join(endpoints, &token, &path),
@@ -76,6 +77,7 @@ fn join(endpoints: &AddressList, token: &JoinToken, path: &Path) -> Result<Crede
                 .with_help("dagmar token create worker    on the coordinator's host"),
         );
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();

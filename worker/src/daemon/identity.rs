@@ -32,6 +32,7 @@ pub fn next_incarnation(
         Err(error) if error.kind() == io::ErrorKind::NotFound => (random()?, 0),
         Err(error) => return Err(Error::storage("read", &path, &error)),
     };
+
     let id = certified.map_or(previous.0, |id| id.0);
     let number = previous.1 + 1;
     let mut bytes = Vec::new();
@@ -61,12 +62,14 @@ fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> 
     } else {
         String::new()
     };
+
     let previous_epoch = recorded
         .strip_prefix(&prefix)
         .and_then(|epoch| epoch.strip_suffix('\n')?.parse().ok());
     if let Some(epoch) = previous_epoch {
         return Ok(epoch);
     }
+
     let epoch = (random().map_err(|error| io::Error::other(error.message))? as u32).max(1);
     fs::write(path, format!("{prefix}{epoch}\n"))?;
     Ok(epoch)
@@ -137,10 +140,12 @@ mod tests {
                 && third.has_records_of(second)
         );
         assert!(!first.has_records_of(second) && second.nonce != third.nonce);
+
         for name in [FILE, trial_records::FILE, EPOCH_FILE] {
             fs::copy(directory.path().join(name), copy.path().join(name)).unwrap();
         }
         assert!(!next(&copy).has_records_of(third));
+
         fs::remove_file(&records).unwrap();
         assert!(!next(&directory).has_records_of(third));
     }

@@ -47,6 +47,7 @@ impl KnownCoordinators {
         {
             return;
         }
+
         let text = format!(
             "{}\n{}\n",
             self.join_argument,

@@ -133,6 +133,7 @@ async fn stay_connected(join: JoinConfig, events: Sender<DaemonEvent>) {
                 }
             }
         }
+
         if events.is_empty() && send_event(&events, DaemonEvent::Closed(stream)).is_err() {
             return;
         }
@@ -153,6 +154,7 @@ async fn run_stream(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (messages, requests) = mpsc::unbounded_channel();
     let (open, closed) = oneshot::channel();
+
     // The server answers the call with the headers of its response, before any message.
     let responses = service.lease(UnboundedReceiverStream::new(requests)).await;
     let responses = responses.map_err(|status| from_status(&status))?;
@@ -174,6 +176,7 @@ async fn run_stream(
             events.clone(),
         ));
     }
+
     background.spawn(
         join.coordinators
             .clone()
@@ -223,6 +226,7 @@ async fn read_responses(
                 return Ok(());
             }
         };
+
         // Until the coordinator answers the hello, it may still refuse this worker.
         if !std::mem::replace(&mut is_accepted, true) {
             tracing::info!(coordinator = %join.endpoints, name = join.name, "joined");
@@ -235,6 +239,7 @@ async fn read_responses(
                 return Ok(());
             }
         };
+
         if send_event(events, DaemonEvent::Received(stream, message)).is_err() {
             return Ok(());
         }

@@ -113,6 +113,7 @@ impl Upload {
             worker_id: worker_id_bytes(worker),
             ..v1::StoreLogsRequest::default()
         };
+
         // The channel has capacity for this message, and its receiver is right here.
         let _ = requests.try_send(hello);
         let mut service = WorkerServiceClient::new(connection.clone());
@@ -122,6 +123,7 @@ impl Upload {
                 .metadata_mut()
                 .insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
         }
+
         let responses = service.store_logs(request).await?.into_inner();
         let mut upload = Upload {
             requests,
@@ -157,12 +159,14 @@ impl Upload {
                     .await
                     .map_err(io::Error::other)?;
             }
+
             let total = join.segments.written();
             if written.replace(total) != Some(total) {
                 for segment in segments_in(&directory)? {
                     self.upload_segment(&directory, segment).await?;
                 }
             }
+
             match timeout(POLL_INTERVAL, self.responses.message()).await {
                 Ok(Ok(Some(response))) => _ = self.apply(&response),
                 // The caller opens a new stream.
@@ -179,6 +183,7 @@ impl Upload {
         if std::fs::metadata(&path)?.len() == offset {
             return Ok(());
         }
+
         let file = File::open(path)?;
         loop {
             let mut data = vec![0; UPLOAD_CHUNK_BYTES];
@@ -188,6 +193,7 @@ impl Upload {
             if data.is_empty() {
                 return Ok(());
             }
+
             let request = v1::StoreLogsRequest {
                 segment,
                 offset,

@@ -215,6 +215,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let data_dir = prepare_data_dir(&arguments.data)?;
     let lock = lock_data_dir(&data_dir)?;
     let monitor = Monitor::start(arguments.metrics_listen, &data_dir)?;
+
     // Otherwise every process of the same user reads the environment of this one.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
@@ -283,6 +284,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         fault,
     };
     let runtime = lease_stream::start(join_config, eviction, events)?;
+
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("connecting to {join}"));
     let retirement = Retirement::new(
@@ -334,6 +336,7 @@ impl Daemon {
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
+
             for event in first.into_iter().chain(events.try_iter()) {
                 match event {
                     DaemonEvent::Opened(stream, sender) => {
@@ -367,6 +370,7 @@ impl Daemon {
                     }
                 }
             }
+
             self.tick(&mut outputs)?;
             let is_idle = self.driver.is_idle();
             let has_session = self.driver.has_session();

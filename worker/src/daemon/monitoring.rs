@@ -84,6 +84,7 @@ fn serve(address: SocketAddr, health: Arc<Health>, data_dir: &Path) -> Result<()
         .with_detail(describe_io_error(&error))
         .with_help("choose another address with --metrics-listen")
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();

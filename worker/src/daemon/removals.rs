@@ -141,11 +141,13 @@ fn purge_output(segments: &LogStore, removal: &v1::Removal) -> Result<(), Error>
             .at(segments.directory().display().to_string())
             .with_detail(detail)
     };
+
     if let Some(since) = &removal.earliest_output_time {
         let attempts = removal.fences.iter().copied().map(Fence).collect();
         let redacted = segments.redact_attempts(&attempts, system_time(since));
         redacted.map_err(|error| to_error(error.to_string()))?;
     }
+
     if let Some(time) = &removal.output_cutoff_time {
         segments
             .remove_before(system_time(time))

@@ -94,6 +94,7 @@ impl Tenants {
                     "--namespace {other}    or another --data directory"
                 )));
         }
+
         let events = self.events.clone();
         // Events sent after the end have no reader.
         let wake = move || events.send(DaemonEvent::Wake).unwrap_or_default();
@@ -121,6 +122,7 @@ impl Tenants {
             overlays = accounts.map_err(|error| Error::storage("write to", &root, &error))?;
             user.environment.clone_from(&environment);
         }
+
         let writable = [
             granted(&arguments.allow_write, &namespace),
             vec![root.clone()],
@@ -153,6 +155,7 @@ impl Tenants {
                 limits.cap_processes();
             }
         }
+
         // A step that asks for no GPU sees none, so that no GPU is shared by accident.
         let default_visible = (!self.gpus.is_empty()).then(String::new);
         let config = ExecutorConfig {
@@ -174,6 +177,7 @@ impl Tenants {
         } else {
             AllowedInputs::Below(granted(&arguments.allow_input, &namespace))
         };
+
         let cache_bytes_max = self.cache_bytes_max();
         let settings = StorageSettings {
             allowed_inputs,
@@ -223,6 +227,7 @@ pub fn stop_tasks(root: &Path) -> Result<(), Error> {
     let Some(mark) = leftovers.mark().cloned() else {
         return Ok(());
     };
+
     let adopted = SupervisorClient::connect(mark, 0, &on_disconnect)
         .and_then(|adopted| adopted.adopt(|_| ()));
     match adopted {
@@ -258,6 +263,7 @@ fn grant_access(user: &RunAs, id: &TenantId, root: &Path) -> io::Result<()> {
         lchown(directory, Some(0), Some(gid))?;
         set_mode(directory, mode)
     };
+
     for entry in fs::read_dir(root)? {
         let path = entry?.path();
         if !STEP_DIRS
@@ -269,6 +275,7 @@ fn grant_access(user: &RunAs, id: &TenantId, root: &Path) -> io::Result<()> {
             set_mode(&path, 0o700)?;
         }
     }
+
     // Files made inside get the group of these directories.
     STEP_DIRS
         .iter()
@@ -278,6 +285,7 @@ fn grant_access(user: &RunAs, id: &TenantId, root: &Path) -> io::Result<()> {
     if id.is_confined() {
         return set(root, user.gid, 0o710);
     }
+
     // The users of all namespaces pass through these.
     set(&root.join(NAMESPACES_DIR), 0, 0o711)?;
     set(root, user.gid, 0o711)
@@ -294,6 +302,7 @@ fn environment(id: &TenantId, root: &Path, user: Option<&RunAs>) -> Vec<(OsStrin
         set("HOME", root.join(WORK_DIR).into());
         set("USER", user.name.clone().into());
     }
+
     if id.is_confined() {
         // Steps get the home of their run, and cannot leave anything in this one for helpers.
         set("HOME", root.join(HOMES_DIR).into());

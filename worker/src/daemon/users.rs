@@ -72,6 +72,7 @@ impl TaskUsers {
             let user = choose(Some(name))?.filter(|_| users.can_separate());
             users.add(namespace, user.ok_or_else(cannot_separate)?)?;
         }
+
         if users.can_separate() {
             rustix::process::umask(Mode::from_bits_retain(0o027));
         } else {
@@ -120,6 +121,7 @@ impl TaskUsers {
             None if self.can_separate() => self.allocate(&id.namespace(), root)?,
             None => return Ok(None),
         };
+
         if id.is_confined() {
             // These would lead to the files of other namespaces, directly or through root.
             let mut forbidden: Vec<u32> = self.named.values().map(|other| other.gid).collect();
@@ -127,6 +129,7 @@ impl TaskUsers {
             user.groups
                 .retain(|group| !forbidden.contains(&group.as_raw()));
         }
+
         user.check().map_err(|error| {
             Error::new(
                 Code::Usage,
@@ -191,6 +194,7 @@ impl TaskUsers {
             return Err(Error::new(Code::Usage, message)
                 .with_help("starting the worker with another range in --namespace-uids"));
         };
+
         if let Some(closed) = user.inaccessible_ancestor(&self.data_dir) {
             let closed = closed.display();
             let message = format!("the user of the namespace `{namespace}` cannot access {closed}");
@@ -219,6 +223,7 @@ fn claim(
     let earlier = fs::read_to_string(&file)
         .ok()
         .and_then(|text| text.parse().ok());
+
     // Starting at a hash also keeps workers apart that do not see each other's claims.
     let [a, b, c, d, ..] = Digest::of(root.as_os_str().as_encoded_bytes()).0;
     let first = *range.start();

@@ -40,6 +40,7 @@ impl Recovery {
                 };
                 recovery.crashed.insert(fence, state);
             }
+
             if let Some(task) = runner.running_task(fence) {
                 recovery.tasks.insert(fence, task);
             }
@@ -110,6 +111,7 @@ fn recovered_lease(
         },
         (None, None) => RecoveredState::Gone { started: true },
     };
+
     RecoveredLease {
         fence,
         tenant,

@@ -137,6 +137,7 @@ pub(super) fn spawn(
             vec![result.map_or_else(Report::Failed, |()| Report::Exited)],
         );
     };
+
     thread::Builder::new()
         .name("tenant".to_owned())
         .stack_size(STACK_BYTES)
@@ -193,6 +194,7 @@ impl Tenant {
             has_terminal: config.terminal.is_some(),
             shared_python: config.shared_python.clone(),
         });
+
         // Only now are the adopted attempts known.
         if let Some(broker) = &broker {
             broker.serve(stages.attempts(), config.limits.clone().unwrap_or_default())?;
@@ -342,6 +344,7 @@ impl Tenant {
             self.reported.fault.clone_from(&self.fault);
             self.outbox.push(Report::Fault(self.fault.clone()));
         }
+
         let publish_stall = self.stages.publish_stall_reason();
         if self.reported.publish_stall != publish_stall {
             self.reported.publish_stall.clone_from(&publish_stall);
@@ -397,17 +400,20 @@ impl Tenant {
             {
                 *input = AgentInput::ProcessStopped { fence: *fence };
             }
+
             if let Some(locks) = &mut self.stages.locks {
                 locks.observe(input);
             }
             self.stages.observe(input)?;
         }
+
         for fence in inputs.iter().filter_map(ended_trial) {
             self.runner.release_outputs(fence);
             if let Some(assignment) = self.runner.end_resident_trial(fence, &self.stages) {
                 self.begin_in_resident(assignment)?;
             }
         }
+
         self.update_cpu_weight(&inputs);
         self.outbox.extend(inputs.into_iter().map(Report::Agent));
         Ok(())
@@ -517,6 +523,7 @@ impl Tenant {
             {
                 self.stages.note_process_end();
             }
+
             for report in reports {
                 match report {
                     TrialReport::NeedsPublishing(outcome) => self.publish(outcome)?,
@@ -525,6 +532,7 @@ impl Tenant {
                 }
             }
         }
+
         if self.needs_supervisor {
             self.replace_supervisor()?;
         }
@@ -579,6 +587,7 @@ impl Tenant {
         if let Some(workspace) = &mut ended.workspace {
             workspace.is_reusable = !self.runner.supervisor.may_have_orphans();
         }
+
         let fence = outcome.fence;
         self.stages.publish(outcome, ended)?;
         // Its process ended before the stop arrived, which must not wait for the store.
@@ -642,6 +651,7 @@ impl Tenant {
             }
             starts.clear();
         }
+
         if !cancels.is_empty() {
             self.runner.cancel(cancels);
             cancels.clear();

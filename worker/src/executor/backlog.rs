@@ -82,6 +82,7 @@ mod tests {
         backlog.add(Fence(1), UNPUBLISHED_BYTES_MAX);
         backlog.add(Fence(2), 1);
         assert!(backlog.is_full());
+
         std::thread::scope(|scope| {
             scope.spawn(|| backlog.wait_for_room());
             backlog.remove(Fence(2));

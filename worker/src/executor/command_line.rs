@@ -52,12 +52,14 @@ pub(super) fn command_line(
         let [program, argument] = ["/proc/self/exe", dagmar_tracer::ARGUMENT].map(OsStr::new);
         line = line.and_then(|line| line.prefixed_with(&[program, argument, report.as_os_str()]));
     }
+
     // A plugin may run the step on another host, which cannot reach the terminal.
     let executor = if terminal.is_some() {
         super::built_in(task)
     } else {
         super::for_task(task)
     };
+
     let launcher = executor.launcher(launch);
     if !launcher.is_empty() {
         line = line.and_then(|line| line.prefixed_with(&launcher));
@@ -65,6 +67,7 @@ pub(super) fn command_line(
     if let Some(terminal) = terminal {
         line = line.and_then(|line| line.on_terminal(terminal));
     }
+
     // The builder comes first, so that a shell in the step finds the packages, too, and so that
     // the build is not traced.
     if let Some(environment) = environment.as_ref().filter(|it| !it.is_built) {
@@ -160,6 +163,7 @@ fn base_command_line(
                 // Not every language has exports.
                 Shell::Custom(_) => (text.into(), false),
             };
+
             let text = &*text;
             match shell {
                 Shell::Sh => pack(

@@ -121,6 +121,7 @@ impl TrialFiles {
                 .follow_root_links(false)
                 .same_file_system(true)
         };
+
         let since_us = self.started_at.0.saturating_sub(FILE_CLOCK_LAG_US);
         let is_new = |file: &fs::Metadata| {
             file.ctime().saturating_mul(1_000_000) + file.ctime_nsec() / 1_000 >= since_us

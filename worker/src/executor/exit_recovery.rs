@@ -64,10 +64,12 @@ pub fn recover(
         let mut trials = shared.trials();
         let output = trials.environments.output_path(trial.trial.run, *fence);
         let entry = starts.get(fence);
+
         // Parsing outputs requires the types and parameters of the start message.
         let is_readable = entry.is_some()
             || !output.exists() && !exported_variables::exports_path(&output).exists();
         let running = restore_running(config, *fence, entry, None, output, None);
+
         // Its inputs would have to be checked.
         let has_inputs = running
             .attempt
@@ -76,6 +78,7 @@ pub fn recover(
         if !started_fences.contains(fence) || !is_readable || running.publishes || has_inputs {
             return false;
         }
+
         trials.running.insert(*fence, running);
         shared.logs.start(*fence);
         true

@@ -52,6 +52,7 @@ impl GpuClaims {
         if names.len() < count {
             return None;
         }
+
         table
             .entry(self.tenant.clone())
             .or_default()
@@ -173,15 +174,18 @@ mod tests {
             task.placement.amounts = vec![(GPUS.to_owned(), count)];
             gpus.allocate(Fence(fence), &task)
         };
+
         assert!(allocate(&mut gpus, 1, 2));
         assert!(!allocate(&mut gpus, 2, 2), "one is left");
         assert!(allocate(&mut gpus, 3, 1));
         assert!(allocate(&mut gpus, 4, 0));
+
         let visible = |gpus: &GpuAllocator, fence| gpus.visible_to(Fence(fence)).unwrap();
         assert_eq!(
             [1, 3, 4].map(|fence| visible(&gpus, fence)),
             ["0,1", "2", ""]
         );
+
         gpus.release(Fence(1));
         assert!(allocate(&mut gpus, 5, 1));
         assert_eq!(visible(&gpus, 5), "0");

@@ -52,6 +52,7 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error),
     };
+
     let mut entries = BTreeMap::new();
     let mut decoder = StartDecoder::default();
     let mut rest = &bytes[..];
@@ -66,6 +67,7 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
                     break;
                 }
             };
+
         rest = remainder;
         let Some((segment, lines, message)) = split_record(body) else {
             break;
@@ -125,6 +127,7 @@ impl Journal {
         for entry in running.values() {
             seal(&mut encoder, std::slice::from_ref(entry), &mut bytes);
         }
+
         let file = AtomicFile::write(path, &bytes, Durability::None)?;
         let length = bytes.len() as u64;
         let compact_at = FILE_BYTES_MAX.max(2 * length);
@@ -213,6 +216,7 @@ mod tests {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join(FILE);
         assert_eq!(fences(&path), []);
+
         let first = entry(1, 1);
         let task = first.start.task.clone();
         let start = StartTrial {
@@ -238,6 +242,7 @@ mod tests {
             let count = usize::from(end >= first_length) + usize::from(end == bytes.len());
             assert_eq!(fences(&path), expected[..count], "cut at {end}");
         }
+
         let read = read(&path).unwrap();
         assert_eq!(
             (read[&Fence(1)].pool, read[&Fence(2)].pool),

@@ -83,6 +83,7 @@ impl Listener {
             // Another daemon reports the running trials from now on.
             SupervisorMessage::Detached => self.shared.trials().supervisor_lost = true,
         }
+
         if self
             .reports
             .iter()
@@ -90,12 +91,14 @@ impl Listener {
         {
             self.shared.logs.flush_sealed();
         }
+
         let records = &mut self.shared.trials().records;
         for report in &self.reports {
             if let TrialReport::Finished(outcome) = report {
                 records.finished(outcome);
             }
         }
+
         match records.write() {
             Ok(()) => {
                 for (output, collects_exports) in self.reported_outputs.drain(..) {
@@ -168,6 +171,7 @@ impl Listener {
         let Some(running) = trials.running.get_mut(&fence) else {
             return;
         };
+
         debug!(%fence, pid = started.pid, "process started");
         running.set_started(at, self.shared.limits.is_some());
         let process = RecordedProcess {
@@ -188,18 +192,21 @@ impl Listener {
         let Some(running) = self.shared.trials().remove(fence) else {
             return;
         };
+
         running.close_metrics(&self.shared.logs);
         let disk_fault = self.disk_fault(&running, exited);
         let out_of_disk = disk_fault
             .as_ref()
             .map(|_| TrialStatus::Failed(ExitReason::OutOfDisk));
         let exit_status = out_of_disk.or_else(|| status_of(exited));
+
         // Such a trial is not published.
         if matches!(exit_status, None | Some(TrialStatus::Cancelled))
             && running.task_and_dir.0.is_traced()
         {
             outputs::remove_report(&running.output);
         }
+
         let has_output_files = exit_status == Some(TrialStatus::Succeeded);
         let report = |bytes: &[u8]| {
             let stream = LogStream::Stderr;
@@ -214,6 +221,7 @@ impl Listener {
                 },
             );
         };
+
         let (status, mut outputs, message) = match exit_status {
             None => {
                 self.shared.logs.finish(fence, exited.omitted, false);
@@ -230,6 +238,7 @@ impl Listener {
                 running.remove_outputs();
                 let is_reported_oom =
                     take_report(&mut code_outputs, code_identity::OUT_OF_MEMORY).is_some();
+
                 // A kill at a limit is claimed too, so that no other step is blamed for it.
                 let may_be_oom = was_killed(&status) || exited.cause == ExitCause::MemoryLimit;
                 let is_oom = is_reported_oom || may_be_oom && self.shared.oom.claim_kill();
@@ -237,6 +246,7 @@ impl Listener {
                 if let Some(message) = disk_fault.or_else(|| self.limit_message(&running, exited)) {
                     report(format!("{message}\n").as_bytes());
                 }
+
                 let timeout = running.task_and_dir.0.time_limit;
                 let timeout = timeout.filter(|_| exited.cause == ExitCause::LoadTimeLimit);
                 let message = timeout.map(load_timeout).unwrap_or_default();
@@ -247,6 +257,7 @@ impl Listener {
                 )
             }
         };
+
         let usage = usage_of(&running.task_and_dir.0, exited.usage, &mut outputs);
         self.shared
             .trials()
@@ -260,6 +271,7 @@ impl Listener {
         running
             .metrics
             .summarize(&self.shared.logs, &running.returns, &mut outputs);
+
         // The last line of a failed attempt is shown as its error.
         if !failed {
             running.metrics.report_losses(&self.shared.logs);
@@ -289,6 +301,7 @@ impl Listener {
                 .attempt
                 .as_ref()
                 .is_some_and(|attempt| attempt.has_inputs());
+
         // A trial that publishes files needs its output files until it is published.
         if has_output_files && !publishes {
             self.reported_outputs
@@ -385,6 +398,7 @@ impl Listener {
                 format!("cannot start `{program}`: cannot create pipes for its output: {error}")
             }
         };
+
         if is_host_fault(error) {
             running.remove_outputs();
             warn!("{text}; retrying the step");
@@ -415,6 +429,7 @@ impl Listener {
         if !expected {
             trials.records.kill_open();
         }
+
         let mut fences: Vec<Fence> = trials.running.keys().copied().collect();
         fences.sort_unstable();
         for fence in fences {
@@ -431,6 +446,7 @@ impl Listener {
                 started: was_ready,
             });
         }
+
         if !expected {
             self.reports.push(TrialReport::SupervisorLost { was_ready });
         }
@@ -487,6 +503,7 @@ fn usage_of(task: &Task, measured: Usage, outputs: &mut Vec<OutputValue>) -> Opt
         }
         None => measured,
     };
+
     Some(ResourceUsage {
         cpu_time: Span(used.cpu_us),
         peak_memory: used.peak_memory,

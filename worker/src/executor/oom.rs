@@ -111,11 +111,13 @@ mod tests {
         killed(3);
         let kills = OomDetector::new(&cgroups, &proc);
         assert!(!kills.claim_kill());
+
         killed(6);
         assert!(kills.claim_kill());
         let later = |times: u32| Instant::now() + ATTRIBUTION_WINDOW * times;
         kills.sample(later(1));
         assert!(kills.claim_kill());
+
         kills.sample(later(2));
         assert!(!kills.claim_kill(), "the third was long ago");
         killed(7);

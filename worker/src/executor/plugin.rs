@@ -71,6 +71,7 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
         operation: PluginOperation::PrepareCommand,
         params,
     };
+
     // In the process group of the step, so that a cancellation reaches the plugin too. The step's
     // own PATH must neither hide the plugin nor replace it.
     let result = call.send(|program| {
@@ -84,6 +85,7 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
             .invalid_result("a list of strings in `result.command`")
             .into());
     };
+
     let error = run_as::command(program).args(rest).exec();
     Err(format!(
         "cannot run `{program}`, the command from `{}`: {error}",

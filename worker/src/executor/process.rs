@@ -113,6 +113,7 @@ impl TrialRunner {
         if killed > 0 {
             warn!("killed {killed} processes left by a previous worker");
         }
+
         if let Some(cgroups) = config
             .limits
             .as_ref()
@@ -120,6 +121,7 @@ impl TrialRunner {
         {
             cgroups.parents().remove_abandoned();
         }
+
         let mark = SupervisorMark::random()?;
         let mut hello = RequestBatch::default();
         let python = config.install_python()?;
@@ -138,6 +140,7 @@ impl TrialRunner {
             pending_requests: RequestBatch::default(),
             supervisor_lost: false,
         };
+
         // The processes that held GPUs are gone.
         trials.gpus.update_claims();
         let shared = Shared::new(trials, logs, config.limits.clone());
@@ -150,6 +153,7 @@ impl TrialRunner {
         if !config.outlives_daemon() {
             hello.push(&Request::Deadline { at_us: NO_DEADLINE });
         }
+
         supervisor.send_initial(&hello)?;
         let follows_crash = leftovers.is_from_this_boot();
         let runner = TrialRunner::new(config, supervisor, shared, leftovers.open, BTreeMap::new())?;
@@ -173,11 +177,13 @@ impl TrialRunner {
                 "the directory name contains NUL",
             ));
         }
+
         let project = config.directory.clone();
         let python = config.install_python()?;
         for limits in shared.limits.iter() {
             limits.share_with(&supervisor);
         }
+
         Ok(TrialRunner {
             _backlog: BacklogGuard(shared.backlog.clone()),
             supervisor,
@@ -288,6 +294,7 @@ impl TrialRunner {
                 }
             }
         }
+
         let requested_count = requested.len();
         let is_durable = starts.iter().any(|start| !start.task.guarantees.is_none());
         let segment = self.shared.logs.current();
@@ -314,10 +321,12 @@ impl TrialRunner {
                 self.shared.logs.start(*fence);
             }
         }
+
         debug!(
             trials = requested_count,
             "sending start requests to the supervisor"
         );
+
         // Sent under the lock, so that no spawn overtakes the environment that it names. This
         // does not block for long, because the supervisor never stops reading.
         let mut batch = std::mem::take(&mut trials.pending_requests);
@@ -343,6 +352,7 @@ impl TrialRunner {
         if trials.supervisor_lost || trials.running.contains_key(&fence) {
             return Err(StartRefusal::Returned(None));
         }
+
         let project = self.base_dir(workspace.as_ref());
         let report = self.tracer_report(trials, start);
         let line = self.command_line_for(start, command, workspace.as_ref(), report.as_deref())?;
@@ -353,12 +363,14 @@ impl TrialRunner {
         if !self.secret_caches.has_room_for_masks(&secrets) {
             return Err(StartRefusal::Returned(None));
         }
+
         let masks = self.secret_caches.masks(&secrets).map_err(|too_large| {
             StartRefusal::permanent(fence, &too_large.to_string(), Errno::TOOBIG)
         })?;
         if !self.allocate(trials, start) {
             return Err(StartRefusal::Returned(None));
         }
+
         let lock = self.pool_lock(start)?;
         let mut own_variables = PackedStrings::new();
         let attempt = self
@@ -382,6 +394,7 @@ impl TrialRunner {
                 .environments
                 .prepare(start, line.collects_exports, variables, pending),
         };
+
         let prepared = prepared.map_err(|error| StartRefusal::parameters_failed(fence, &error))?;
         let TrialEnvironment {
             key,
@@ -392,6 +405,7 @@ impl TrialRunner {
         for entry in own_variables.view().iter() {
             additions.push(entry.to_bytes());
         }
+
         trials.gpus.add_variable(start, &mut additions);
         if let Some(report) = &report {
             additions.push_entry(TRACED, b"1");
@@ -399,6 +413,7 @@ impl TrialRunner {
                 additions.push_entry(TRACE_REPORT, report.as_os_str().as_bytes());
             }
         }
+
         let project_dir = (project, workspace.is_some());
         let python = (&self.python, line.virtual_env.as_ref());
         // The tracer would miss what a warm interpreter has imported.
@@ -530,6 +545,7 @@ impl TrialRunner {
             // The working directory exists only inside the container.
             Some(_) => base.to_owned(),
         };
+
         let mut directory = PackedStrings::new();
         directory
             .push(path.as_os_str().as_bytes())

@@ -246,6 +246,7 @@ impl Residents {
             }
             None => return None,
         };
+
         let start = group.waiting.pop_front()?;
         let pool = &mut group.pools[index];
         self.clock += 1;
@@ -264,6 +265,7 @@ impl Residents {
         {
             self.release_idle(|_, group, _| group.is_released);
         }
+
         let idle = || self.groups.iter().filter(|(_, group)| group.is_idle());
         if self.groups.len() > IDLE_RESIDENT_GROUPS_MAX && idle().count() > IDLE_RESIDENT_GROUPS_MAX
         {
@@ -288,6 +290,7 @@ impl Residents {
                     .map(|index| group.pools.remove(index).files),
             );
         }
+
         self.groups.retain(|_, group| !group.pools.is_empty());
         self.step_variables
             .retain(|(run, _), _| self.groups.keys().any(|key| key.0 == *run));
@@ -312,6 +315,7 @@ impl Residents {
         for (name, value) in process_arguments(task, &start.scope) {
             (name, value.raw_json()).hash(&mut hasher);
         }
+
         // The placeholders are already replaced, so the items of one step may differ in `env`.
         if !environment.env.is_empty() {
             let step = (start.name.run, wildcard_path(&start.name.path));

@@ -85,6 +85,7 @@ impl StepLimits {
         for directory in [&parents.pids, &parents.memory] {
             directories.push(directory.as_os_str().as_bytes());
         }
+
         let mut batch = RequestBatch::default();
         batch.push(&Request::UseCgroups {
             version: parents.version,

@@ -98,12 +98,14 @@ impl Interpreter {
             .project
             .join(self.working_dir.as_deref().unwrap_or_default());
         let program = run_as::impersonate(|| self.locate(&directory, location, watched))?;
+
         // Run only Python interpreters, and never one from a submitter's project.
         let name = program.file_name()?.as_bytes();
         let is_python = name.starts_with(b"python") || name.starts_with(b"pypy");
         if !is_python || location.is_copy && program.starts_with(location.project) {
             return None;
         }
+
         let cached = run_as::impersonate(|| self.cache_file(&program, &directory, location));
         let probe = Probe::load(&cached).or_else(|| {
             let probe = self.ask(&program, &directory, location)?;
@@ -112,6 +114,7 @@ impl Interpreter {
             }
             Some(probe)
         })?;
+
         // The project is recorded as code, and its directory changes with every output.
         let is_foreign = |dir: &PathBuf| dir.is_absolute() && dir != location.project;
         let added = self.search_path(PYTHON_PATH, location).filter(is_foreign);
@@ -149,6 +152,7 @@ impl Interpreter {
                 .map(|dir| directory.join(dir).join(name))
                 .collect()
         });
+
         // An earlier step may create a virtual environment that the pipeline names. The other
         // directories of an inherited PATH are too many to check for every step.
         let is_declared = self.variables.iter().any(|(name, _)| name == PATH)
@@ -186,6 +190,7 @@ impl Interpreter {
             files.push(bin.with_file_name("version"));
             files.extend(DEFAULT_VERSION_FILES.map(|name| Path::new(value("HOME")).join(name)));
         }
+
         let stamps: Vec<_> = files.iter().map(|file| Stamp::of(file)).collect();
         parts.push(serde_json::to_vec(&stamps).unwrap_or_default());
         location
@@ -212,6 +217,7 @@ impl Interpreter {
             .inspect_err(|error| debug!("{} {error}", program.display()))
             .ok()?;
         let mut lines = str::from_utf8(&answer).ok()?.lines();
+
         // A `sitecustomize` may have printed something.
         let version = lines.find(|line| is_version(line))?.to_owned();
         let executable = PathBuf::from(lines.next()?);

@@ -82,6 +82,7 @@ impl EnvironmentSource {
                 is_container: task.environment.executor.is_none(),
             };
         }
+
         let runs_sdk = matches!(
             task.function,
             Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_))
@@ -108,6 +109,7 @@ impl EnvironmentSource {
                 return read_report(location.report).or_else(bare_container);
             }
         };
+
         let os_release = OS_RELEASE_FILES
             .iter()
             .find_map(|file| fs::read_to_string(file).ok());
@@ -159,6 +161,7 @@ fn read_report(file: &Path) -> Option<HostEnvironment> {
         version,
         entries,
     } = serde_json::from_slice(&text).ok()?;
+
     // The last of equal keys stays in a map.
     let packages = entries
         .iter()

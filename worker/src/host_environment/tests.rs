@@ -34,6 +34,7 @@ impl Host {
         let new = program.with_extension("new");
         fs::write(&new, script).unwrap();
         fs::set_permissions(&new, fs::Permissions::from_mode(0o755)).unwrap();
+
         // A process that another test forks could keep a file of this one busy.
         let copied = run_as::command("cp")
             .arg("-p")

@@ -142,6 +142,7 @@ impl MetricFile {
                 ));
             }
         }
+
         if follower.summary.is_empty() {
             return;
         }
@@ -160,6 +161,7 @@ impl MetricFile {
             let reason = reason.describe();
             text += &format!("dagmar: ignored {lines} of $DAGMAR_METRICS: {reason}\n");
         }
+
         if !follower.overflow.is_empty() {
             text += &format!(
                 "dagmar: the metrics exceed {} MiB, so only the last of the later values were \
@@ -167,6 +169,7 @@ impl MetricFile {
                 METRICS_BYTES_MAX >> 20
             );
         }
+
         if !text.is_empty() {
             let stream = LogStream::Stderr;
             let at = Some(clock::wall());
@@ -221,6 +224,7 @@ impl Follower {
                 self.is_skipping = true;
                 line.clear();
             }
+
             if !self.is_skipping {
                 line.extend_from_slice(part);
             }
@@ -263,6 +267,7 @@ impl Follower {
         if known.len() + new.count() > METRIC_NAMES_MAX {
             return self.ignore(Rejection::TooManyNames);
         }
+
         if self.is_full() {
             record
                 .values
@@ -279,6 +284,7 @@ impl Follower {
             // Writing to a string cannot fail.
             let _ = writeln!(self.pending, "{record}");
         }
+
         for (_, json) in &mut record.values {
             if let Cow::Owned(digest) = retained(json) {
                 *json = digest.into();

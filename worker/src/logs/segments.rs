@@ -198,6 +198,7 @@ impl LogStore {
             // The supervisor resends only a bounded amount to the next daemon.
             inner.flush();
         }
+
         for bytes in text.bytes.chunks(CHUNK_BYTES) {
             let Some(attempt) = inner.attempts.get_mut(&fence) else {
                 return;
@@ -225,6 +226,7 @@ impl LogStore {
         } else {
             Tail::default()
         };
+
         inner.seal(fence);
         let Some(attempt) = inner.attempts.remove(&fence) else {
             return FinishedLog::default();
@@ -235,6 +237,7 @@ impl LogStore {
         {
             segment.attempts -= 1;
         }
+
         let location = attempt.location(dropped);
         inner.recent.extend(
             location
@@ -244,6 +247,7 @@ impl LogStore {
         if inner.recent.len() > RECENT_ATTEMPTS_MAX {
             inner.recent.pop_first();
         }
+
         FinishedLog {
             location,
             last_lines: tail.lines(),
@@ -341,6 +345,7 @@ impl Attempt {
                 ..LogRange::default()
             });
         };
+
         let length = last.offset + u64::from(last.length) - first.offset;
         Some(LogRange {
             fence: self.body.fence(),
@@ -426,6 +431,7 @@ impl Inner {
         if attempt.body.is_empty() {
             return;
         }
+
         let number = match attempt.segment {
             Some(number) => number,
             None => match open_for_attempt(&self.directory, &mut self.current, &mut self.open) {
@@ -437,6 +443,7 @@ impl Inner {
                 }
             },
         };
+
         let Some(segment) = self.open.get_mut(&number) else {
             return;
         };
@@ -447,6 +454,7 @@ impl Inner {
         if attempt.segment.replace(number).is_none() {
             segment.attempts += 1;
         }
+
         let offset = segment.written + segment.pending.len() as u64;
         let output = attempt.body.payload.output;
         attempt.stored += output;
@@ -488,6 +496,7 @@ impl Inner {
                 Err(error) => failed = Some(error),
             }
         }
+
         match failed {
             Some(error) => self.record_error(&error),
             None => self.fault = None,
@@ -520,6 +529,7 @@ impl Inner {
             output += chunk.output;
             needed.push(*chunk);
         }
+
         for chunk in needed.into_iter().rev() {
             if let Ok(bytes) = self.read_chunk(attempt.segment.unwrap_or(0), chunk)
                 && let Ok((_, texts, _)) = chunk::open_first(&bytes)
@@ -529,6 +539,7 @@ impl Inner {
                 }
             }
         }
+
         for text in attempt.body.records() {
             tail.push(text.stream, text.bytes);
         }
@@ -562,11 +573,13 @@ impl Inner {
                 for text in texts {
                     live.push_unread(text, &mut position);
                 }
+
                 if live.next - from >= max_bytes as u64 {
                     return Ok(Some(live));
                 }
             }
         }
+
         position = attempt.stored;
         for text in attempt.body.records() {
             live.push_unread(text, &mut position);
@@ -587,6 +600,7 @@ impl Inner {
             let start = (offset - segment.written) as usize;
             return Ok(segment.pending[start..start + length].to_vec());
         }
+
         let mut bytes = vec![0; length];
         segment
             .file
@@ -622,6 +636,7 @@ fn open_for_attempt(
     if open.get(current).is_some_and(is_full) {
         *current += 1;
     }
+
     if !open.contains_key(current) {
         let path = segment_path(directory, *current);
         let file = File::options()

@@ -21,6 +21,7 @@ impl Tail {
         if stream == LogStream::Metrics {
             return;
         }
+
         // When the stream changes in the middle of a line, a new line starts.
         let stream_changed = self.last_stream.is_some_and(|last| last != stream);
         if stream_changed && !matches!(self.bytes.last(), None | Some(b'\n')) {
@@ -43,6 +44,7 @@ impl Tail {
         let mut bytes = Vec::new();
         filter.push(&self.bytes, &mut bytes);
         filter.finish(&mut bytes);
+
         // Line by line, so that an unterminated sequence cannot hide the error after it.
         let text = String::from_utf8_lossy(&bytes);
         let lines: Vec<String> = text
@@ -59,6 +61,7 @@ impl Tail {
             }
             start = from;
         }
+
         if start == text.len() {
             // The last line alone is too long, so its end is shown.
             start = text.len().saturating_sub(LAST_LINES_BYTES_MAX);
@@ -121,6 +124,7 @@ mod tests {
             &[(LogStream::Stderr, lines.as_bytes())],
             &format!("{wide}3"),
         );
+
         // Many small writes, as from a slow writer.
         let mut tail = Tail::default();
         for number in 0..100_000 {

@@ -193,6 +193,7 @@ mod tests {
             decide(&[held("a/s", "x")], &nested),
             Decision::Wait(_)
         ));
+
         let holder = Claim {
             mutex: mutex.clone(),
             ..held("a/s", "x")

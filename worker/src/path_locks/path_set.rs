@@ -39,6 +39,7 @@ impl PathSet {
             base: base.to_string_lossy().into_owned(),
             glob: glob.clone(),
         };
+
         link.into_iter()
             .chain([resolve(&path)])
             .map(path_set)
@@ -53,6 +54,7 @@ impl PathSet {
         } else {
             (other, self)
         };
+
         let Ok(between) = Path::new(&inner.base).strip_prefix(&outer.base) else {
             return false;
         };
@@ -62,6 +64,7 @@ impl PathSet {
             .map(|it| it.to_string_lossy() + "/")
             .collect();
         let inner_glob = inner.glob.as_deref().unwrap_or("**");
+
         // A character class can match a slash.
         let is_deep_enough = glob.contains("**")
             || glob.contains('[')
@@ -151,6 +154,7 @@ mod tests {
         for pair in overlapping.iter() {
             assert!(check(pair), "{pair}");
         }
+
         for pair in disjoint.iter() {
             assert!(!check(pair), "{pair}");
         }

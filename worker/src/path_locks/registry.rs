@@ -75,6 +75,7 @@ impl<'a> Registry<'a> {
         let file = open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
         let mut lock = PathLock { path, file };
         lock.file.lock()?;
+
         // JSON has no form for a path that is not UTF-8.
         let worker = worker
             .filter(|path| path.to_str().is_some())

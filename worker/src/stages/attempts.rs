@@ -251,6 +251,7 @@ impl AttemptTable {
             }
             remove_all(scratch)?;
         }
+
         fs::create_dir_all(&self.root)?;
         DirBuilder::new()
             .recursive(true)
@@ -289,6 +290,7 @@ impl Attempts {
                 modules.begin(start, variables);
             }
         }
+
         if start.task.environment.container.is_some() && attempt.has_inputs() {
             let inputs = attempt.inputs();
             let paths = inputs
@@ -309,6 +311,7 @@ impl Attempts {
         } else {
             start.scope.flatten()
         };
+
         let reader = workspaces.value_reader(start);
         // The step has what it needs already, so a value that is lost by now does not matter.
         for list in values
@@ -378,6 +381,7 @@ impl Workspaces {
                 }
             }
         }
+
         if start.task.environment.executor.is_some() {
             self.provide_without_socket(&attempt, &values)?;
         }
@@ -396,6 +400,7 @@ impl Workspaces {
                 objects.insert(name.clone(), value.clone());
             }
         }
+
         if objects.is_empty() {
             return Ok(());
         }
@@ -439,6 +444,7 @@ impl Workspaces {
         {
             return Ok(());
         }
+
         let mut files = 0;
         for list in self.value_reader(start).data_lists(value) {
             files += list?.references.len();
@@ -446,6 +452,7 @@ impl Workspaces {
         if files == 0 {
             return Ok(());
         }
+
         let message = format!("the {files} paths in `${name}` are too long for a variable");
         Err(Error::new(Code::BadProject, message)
             .with_help("reading them from the JSON file $DAGMAR_PARAMETERS, or a smaller `batch`"))
@@ -477,12 +484,14 @@ impl Workspaces {
                     copy.and_then(|mut copy| io::copy(&mut blob, &mut copy))
                         .map_err(to_error)?;
                 }
+
                 let reference = reference.to_value().to_json();
                 let entry = json!({ "reference": reference, "path": path.as_os_str().as_bytes() });
                 write!(provided, "{separator}{entry}").map_err(to_error)?;
                 separator = ",";
             }
         }
+
         write!(provided, "]")
             .and_then(|()| provided.flush())
             .map_err(to_error)

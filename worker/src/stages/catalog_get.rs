@@ -60,6 +60,7 @@ fn not_found(pattern: &str, available: &[Artifact]) -> Error {
             .with_detail("no earlier step has stored any artifacts")
             .with_help("`catalog: {put: [NAME]}` in the step that writes the file");
     }
+
     let mut names: Vec<String> = available.iter().map(artifact_name).collect();
     names.sort();
     names.dedup();

@@ -131,6 +131,7 @@ impl<'a> OutputWriter<'a> {
                             && step.is_project_file(&directory.join(path))
                     }
                 };
+
                 let matches =
                     Matches::following(&pattern, directory, step.has_succeeded, step.inputs)?;
                 has_match |= matches.is_directory();
@@ -141,10 +142,12 @@ impl<'a> OutputWriter<'a> {
                 if is_preserved && matches.peek().is_none() {
                     continue;
                 }
+
                 let source = PutSource { directory, ..*step };
                 let output = self.put_matches(&pattern, matches, &source, catalog.is_hash_only)?;
                 outputs.extend(output.map(|output| (output.key.clone(), output)));
             }
+
             if !has_match && step.has_succeeded && !catalog.is_optional {
                 return Err(run_as::impersonate(|| no_match_error(text, step.directory)));
             }
@@ -189,6 +192,7 @@ impl<'a> OutputWriter<'a> {
                 .to_output(),
             ));
         }
+
         let base = Path::new(pattern.base());
         let is_empty_dir = || {
             let entries = run_as::impersonate(|| fs::read_dir(step.directory.join(base)));
@@ -197,6 +201,7 @@ impl<'a> OutputWriter<'a> {
         if head.is_empty() && !is_empty_dir() {
             return Ok(None);
         }
+
         let matches = head.into_iter().map(Ok).chain(matches);
         let StoredTree {
             reference, tree, ..
@@ -233,6 +238,7 @@ impl<'a> OutputWriter<'a> {
             };
             (sink.put_file(file, location)?, FileLocation::Blob)
         };
+
         Ok(FileContent {
             hash,
             size,
@@ -269,6 +275,7 @@ impl<'a> OutputWriter<'a> {
             }
             writer.reuse(&content);
         }
+
         for TracedFile {
             path,
             hash,
@@ -307,6 +314,7 @@ impl<'a> OutputWriter<'a> {
             if name != path {
                 masked.insert(name.clone(), path.to_owned());
             }
+
             let to_error = |error| Error::storage("read", &location, &error);
             let kind = match found {
                 Found::File if !is_hash_only => {
@@ -318,11 +326,13 @@ impl<'a> OutputWriter<'a> {
                 Found::EmptyDir => EntryKind::EmptyDir,
                 Found::Unsupported(reason) => return Err(reason.error(&name)),
             };
+
             writer.add_entry(Entry {
                 path: name.into(),
                 kind,
             })?;
         }
+
         let stored = writer.finish(&mut |name| {
             untrusted_files::open(&root.join(masked.get(name).map_or(name, PathBuf::as_path)))
         })?;
@@ -418,11 +428,13 @@ pub fn mask_notebook(ended: &EndedTrial) -> Result<(), Error> {
     else {
         return Ok(());
     };
+
     let path = ended.directory.join(&notebook.output_path);
     // A notebook that never started has no output file.
     let Ok(file) = untrusted_files::open(&path) else {
         return Ok(());
     };
+
     let mask = || {
         if file.metadata()?.len() > NOTEBOOK_BYTES_MAX {
             let message = format!("the file is larger than {NOTEBOOK_BYTES_MAX} bytes");

@@ -68,6 +68,7 @@ impl Workspaces {
             ),
             Ok(()) => {}
         }
+
         // Such a trial does not run here, and its checkpoint is about to be moved.
         if self.resident_with_directory(start.fence).is_some() {
             return Ok(());
@@ -139,18 +140,21 @@ impl Workspaces {
         if has_succeeded {
             return self.set_pointer(key, (&checkpoint.run, fence), None);
         }
+
         let state = fingerprint(&checkpoint.patterns, &checkpoint.directory)?;
         if state.is_empty() || state == checkpoint.stored {
             return Ok(());
         }
         let mut writer = OutputWriter::new(self.store()?);
         let list = store_tree(&mut writer, &checkpoint.patterns, &checkpoint.directory)?.root;
+
         // In the directory of a resident process, these may be the files of the next trial.
         if !checkpoint.directory.starts_with(self.workspace_of(fence))
             && self.attempts.get(fence).is_none()
         {
             return Ok(());
         }
+
         let blobs = writer.commit()?;
         self.remote
             .iter()
@@ -176,6 +180,7 @@ impl Workspaces {
         let Some(remote) = &self.remote else {
             return Ok(());
         };
+
         let trace = outcome
             .outputs
             .iter()
@@ -195,11 +200,13 @@ impl Workspaces {
             }));
             trees.push(all.reference.root);
         }
+
         if trees.is_empty() {
             return Ok(());
         }
         let key = Digest::of(format!("{run} {}", outcome.fence).as_bytes());
         let trial = (run.as_str(), outcome.fence);
+
         // The coordinator remembers each tree of a run, also one that no attempt needs any more.
         for root in trees {
             remote.set_checkpoint(key, trial, Some(root))?;

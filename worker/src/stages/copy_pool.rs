@@ -132,6 +132,7 @@ impl Workspaces {
             let copy = ProjectCopy::new(code, snapshot, path.to_owned());
             copy.map_err(|error| Error::storage("read", path, &error))
         };
+
         // A project that cannot be fetched gets no second try.
         self.project(code)?;
         let path = self.next_pool_path();

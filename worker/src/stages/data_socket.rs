@@ -86,6 +86,7 @@ impl DataSocket {
         fs::create_dir_all(parent)?;
         let key = Key::load_or_create(&root.join("key"))?;
         let socket = StepSocket::bind(&path)?;
+
         // The socket has the group of the task user, if there is one.
         let mode = if run_as::current().is_some() {
             0o660
@@ -168,6 +169,7 @@ fn admit(
         let _ = serve(&workspaces, attempt, subject, &stream);
         drop(slot);
     };
+
     spawn_stage_thread("data", work)
         .map(drop)
         .or(Err(Refusal::Busy))
@@ -194,6 +196,7 @@ fn serve(
             Ok(())
         }
     };
+
     match served {
         Ok(()) => reply(stream, &json!({ "end": true }), None),
         Err(Failure::Connection(error)) => Err(error),
@@ -238,10 +241,12 @@ impl Session<'_> {
         if attempt.start.task.is_traced() {
             lock(&attempt.requests).parameters.insert(name.to_owned());
         }
+
         self.retry(|| workspaces.prefetch(&large_value::references_in(value)))?;
         for list in workspaces.value_reader(&attempt.start).data_lists(value) {
             self.send_references(&list.map_err(Failure::Data)?.references)?;
         }
+
         // A process loads these before the other arguments of its first step.
         if let Some(resident) = attempt.resident()
             && process_arguments(&attempt.start.task, &attempt.start.scope).contains_key(name)
@@ -290,11 +295,13 @@ impl Session<'_> {
         let Some(pattern) = PathPattern::new(text).ok().filter(|_| !is_declared) else {
             return Ok(());
         };
+
         if attempt.start.task.is_traced() {
             lock(&attempt.requests)
                 .add_pattern(text)
                 .map_err(Failure::Data)?;
         }
+
         let artifacts = attempt.start.scope.artifacts();
         let tree = self.retry(|| tree::select(*workspaces, &artifacts, &pattern))?;
         let mut reader = ContentReader::new(*workspaces);
@@ -330,6 +337,7 @@ impl Session<'_> {
             }
             ModuleSource::Snapshot(content) => content,
         };
+
         let file = ContentReader::new(*workspaces)
             .open(&content)
             .map_err(Failure::Data)?;
@@ -368,6 +376,7 @@ impl Session<'_> {
                 .get(self.attempt.start.fence)
                 .is_some()
         };
+
         // Unlike an outage, a refusal is unlikely to end while the step waits.
         let is_outage = |error: &Error| is_transient(error) && error.code != Code::Forbidden;
         loop {
@@ -396,6 +405,7 @@ fn reply(mut stream: &UnixStream, message: &Json, file: Option<&File>) -> io::Re
     if !attached.is_empty() {
         control.push(SendAncillaryMessage::ScmRights(&attached));
     }
+
     let sent = rustix::net::sendmsg(
         stream,
         &[IoSlice::new(&frame)],

@@ -67,6 +67,7 @@ impl Attempt {
         let Some(result) = recording.result.get() else {
             return false;
         };
+
         if let Some((blob, _)) = result {
             let output = HostEnvironment::output(*blob);
             if let Err(index) = outputs.binary_search_by(|other| other.key.cmp(&output.key)) {
@@ -103,6 +104,7 @@ impl Attempts {
                 result: OnceLock::new(),
             })
         };
+
         // These can be described only after the step has ended.
         let is_reported = matches!(source, EnvironmentSource::Reported { .. });
         if is_reported || managed.is_some_and(|managed| !managed.is_built) {
@@ -112,6 +114,7 @@ impl Attempts {
             }
             return;
         }
+
         let key = (start.name.run, source);
         let mut recordings = lock(&workspaces.recordings.shared);
         if let Some(shared) = recordings.get(&key).filter(|it| it.can_be_shared()) {

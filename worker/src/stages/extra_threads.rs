@@ -69,6 +69,7 @@ impl OverflowThreads {
                 }
             }
         };
+
         // If no thread can start now, the next check tries again.
         self.threads.extend(spawn_stage_thread("stages", work));
     }

@@ -113,6 +113,7 @@ impl Workspaces {
         for (_, size) in missing {
             cached.add_entry(*size);
         }
+
         let cache_disk = self.usable_disk(store.root())?;
         if cache_disk.is_same(&target) {
             cached.add(std::mem::take(&mut files));
@@ -121,6 +122,7 @@ impl Workspaces {
         if cache_disk.check(cached).is_ok() {
             return Ok(());
         }
+
         self.clear_pool();
         self.inputs
             .evict(cached.bytes.saturating_sub(cache_disk.free.bytes));
@@ -157,6 +159,7 @@ mod tests {
         let fetched = Mutex::new(Vec::new());
         let [shared, own] = [b"one", b"two"].map(|bytes| Digest::of(bytes));
         let is_missing = |blob: &Digest| !lock(&fetched).contains(blob);
+
         // The first download lasts until the second step has started one of its own.
         let first_started = Barrier::new(2);
         let second_started = Barrier::new(2);
@@ -165,6 +168,7 @@ mod tests {
             lock(&fetched).extend(blobs);
             Ok(())
         };
+
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let fetch = |blobs: &[Digest]| {

@@ -87,6 +87,7 @@ pub(super) fn serve(
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return,
         };
+
         let Some(result) = result else { continue };
         let code = result.code();
         // Sending fails only after the end of the worker.
@@ -129,6 +130,7 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
             {
                 return Some(JobResult::CacheHit(outcome, prepared.ok().flatten()));
             }
+
             let prepared = prepared.and_then(|mut workspace| {
                 let ready = workspaces.prepare_inputs(&start).and_then(|()| {
                     workspace
@@ -155,6 +157,7 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
                     outcome.fence
                 );
             }
+
             let mut outcome = workspaces.publish(outcome, &ended, &is_awaited);
             if let Some(recording) = recording {
                 workspaces.record(recording, &mut outcome, &ended, &is_awaited);
@@ -171,6 +174,7 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
                     outcome.fence
                 );
             }
+
             drop(lock);
             let is_reusable = has_succeeded && crate::executor::for_task(&ended.task).is_direct();
             for workspace in ended.workspace.iter_mut() {

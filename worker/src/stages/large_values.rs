@@ -20,6 +20,7 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
         if bytes <= LARGE_VALUE_BYTES && total <= OUTCOME_BYTES_MAX / 2 {
             break;
         }
+
         // A value grows when references replace its paths, and readers refuse a larger one.
         if bytes > VALUES_BYTES_MAX {
             return Err(too_large(&output.key));
@@ -29,6 +30,7 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
         if reference.raw_json().len() >= bytes {
             break;
         }
+
         writer
             .blobs()?
             .append(digest, output.value.raw_json().as_bytes(), true)?;

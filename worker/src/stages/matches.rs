@@ -74,11 +74,13 @@ impl<'a> Matches<'a> {
             }
             start => start.map_err(|error| Error::storage("read", &root.join(base), &error))?,
         };
+
         let allowed = [inputs, &[root.to_owned()]].concat();
         let may_follow = move |target: &Path| allowed.iter().any(|it| target.starts_with(it));
         if !may_follow(&start) {
             return Err(escapes_directory(base));
         }
+
         if start.is_file() {
             return Ok(if pattern.matches(base) {
                 State::File
@@ -86,10 +88,12 @@ impl<'a> Matches<'a> {
                 State::Done
             });
         }
+
         if !start.is_dir() {
             return Err(Unsupported::Special.error(base));
         }
         let mut walk = Walk::new(&start);
+
         // A directory that is named may be a repository, but that of the project is never meant.
         let is_named = pattern.is_whole_directory() && start != root;
         walk.excluded = if is_named { &[".dagmar"] } else { &EXCLUDED };
@@ -116,18 +120,21 @@ impl<'a> Matches<'a> {
             }
             State::Directory(walk) => walk,
         };
+
         for found in walk.as_mut() {
             let (path, found) = found?;
             let path = base.join(path);
             if !self.pattern.matches(&path) {
                 continue;
             }
+
             let is_inner_file = || {
                 let target = self.root.join(&path).canonicalize();
                 target.is_ok_and(|it| {
                     it.starts_with(&self.root) && fs::metadata(it).is_ok_and(|it| it.is_file())
                 })
             };
+
             let found = match found {
                 Found::Unsupported(Unsupported::Escaping) if self.is_strict => {
                     return Err(escapes_directory(&path));

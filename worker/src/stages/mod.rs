@@ -291,12 +291,14 @@ impl Stages {
             let reason = error_text("cannot fetch input files", error).replace('\n', "; ");
             *input = AgentInput::StagingFailed { fence, reason };
         }
+
         if let Some(modules) = self.workspaces.modules.get() {
             match input {
                 AgentInput::ProcessEnded(outcome) => modules.end(fence, &outcome.outputs),
                 _ => modules.end(fence, &[]),
             }
         }
+
         if let Some(scratch) = self.workspaces.attempts.release(fence) {
             self.remove_later(scratch)?;
         }
@@ -444,6 +446,7 @@ impl Stages {
         if !start.task.keep.is_empty() && !self.workspaces.is_in_place(&start) {
             checkpoints::start_checkpoint_thread(&self.workspaces, &self.has_checkpoint_thread)?;
         }
+
         self.start_threads()?;
         let jobs = self.jobs.clone();
         // The threads end only after this sender.
@@ -548,6 +551,7 @@ impl Stages {
                     if let Ok(Some(workspace)) = &mut prepared {
                         workspace.resident = self.workspaces.resident_with_directory(start.fence);
                     }
+
                     if self.preparing.remove(&start.fence) {
                         if let Some((locks, lock)) = self.locks.as_mut().zip(lock) {
                             locks.hold(start.fence, lock);

@@ -87,6 +87,7 @@ impl ProjectCopy {
                 remove_all(&entry.path())?;
                 continue;
             };
+
             let is_intact = if Stamp::of(&metadata) != node.stamp {
                 false
             } else if metadata.is_dir() {
@@ -95,6 +96,7 @@ impl ProjectCopy {
                 // The clock is coarse, so a recent file may have changed and kept its ctime.
                 ctime_of(&metadata) < self.moved_at || self.has_content(&entry.path())
             };
+
             if !is_intact {
                 return Ok(false);
             }
@@ -121,6 +123,7 @@ impl Node {
                 );
             }
         }
+
         Ok(Node {
             stamp: Stamp::of(metadata),
             children,

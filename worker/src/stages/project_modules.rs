@@ -166,6 +166,7 @@ impl Workspaces {
         else {
             return None;
         };
+
         Some(FileState::File {
             hash,
             size,
@@ -186,6 +187,7 @@ impl Workspaces {
         let Some(times) = modules.change_times(relative).filter(|_| applies) else {
             return Ok(ModuleSource::Disk);
         };
+
         let content = self
             .snapshot_tree(modules)?
             .get(relative)
@@ -193,6 +195,7 @@ impl Workspaces {
         let Some(content) = content.filter(|it| it.is_available()) else {
             return Ok(ModuleSource::Disk);
         };
+
         let writer = self.writer_of(modules, start, relative, times);
         let is_generated = writer == Writer::Step
             || self
@@ -219,6 +222,7 @@ impl Workspaces {
                 return Ok(Some(DeletedModule::File(file)));
             }
         }
+
         let below = self.snapshot_tree(modules)?.below(relative);
         let Some(first) = below.iter().find(|entry| is_source(&entry.path)) else {
             return Ok(None);
@@ -280,6 +284,7 @@ impl Workspaces {
         {
             return Writer::Step;
         }
+
         let step = wildcard_path(&start.name.path);
         let path = TracedPath::new(relative);
         let mut is_unknown = false;
@@ -299,6 +304,7 @@ impl Workspaces {
                 is_unknown |= is_suspect && !trace.is_some_and(|trace| trace.is_complete());
             }
         }
+
         if is_unknown {
             Writer::Unknown
         } else {

@@ -67,12 +67,14 @@ impl Workspaces {
             }
             Err(_) => Ok(None),
         };
+
         let Some(replayed) = replayed.transpose() else {
             return ControlFlow::Continue(prepared);
         };
         for path in workspace.iter() {
             self.remove(path);
         }
+
         replayed.map_or_else(
             |error| ControlFlow::Continue(Err(error)),
             ControlFlow::Break,
@@ -101,6 +103,7 @@ impl Workspaces {
                 ..not_run("")
             }
         };
+
         let Some(step) = recording.results.steps.get(path) else {
             return Ok(match mode {
                 ReplayMode::IfUnaffected => None,
@@ -110,6 +113,7 @@ impl Workspaces {
                 ))),
             });
         };
+
         if let Some(reason) = step.failure {
             let outcome = not_run(&format!("not run; this step failed in {run}"));
             let status = TrialStatus::Failed(reason);
@@ -131,6 +135,7 @@ impl Workspaces {
         if step.is_redefined {
             changes.insert(0, "its definition changed".to_owned());
         }
+
         match (project, &trace) {
             (Ok(project), Some(trace)) => {
                 changes.extend(self.changed_files(&recording, trace, project)?);
@@ -138,10 +143,12 @@ impl Workspaces {
             (Ok(_), None) => {}
             (Err(error), _) => changes.push(error.message.clone()),
         }
+
         let is_unaffected = changes.is_empty() && trace.as_ref().is_some_and(Trace::is_complete);
         if mode == ReplayMode::IfUnaffected && !is_unaffected {
             return Ok(None);
         }
+
         // In a copy of the project, later steps get only artifacts, and fetch them themselves.
         let mut unrestored = Vec::new();
         if self.is_in_place(start) {
@@ -195,6 +202,7 @@ impl Workspaces {
             // The paths come from a submitter, and may name files that only this process can read.
             run_as::impersonate(|| Comparison::with_code(inputs, &trace.code, &view, None))
         };
+
         let mut comparison = compare(&trace.inputs);
         if let Some(blob) = trace.shared_inputs {
             let known = lock(&recording.shared).get(&blob).cloned();
@@ -205,6 +213,7 @@ impl Workspaces {
             lock(&recording.shared).insert(blob, shared.clone());
             comparison.merge(shared);
         }
+
         let unknown = comparison
             .unknown
             .iter()
@@ -237,6 +246,7 @@ impl Workspaces {
                         content.is_available() && write.state.hash() == Some(content.hash)
                     }),
             };
+
             let writes = trace
                 .writes
                 .iter()
@@ -248,12 +258,14 @@ impl Workspaces {
                 project: &self.root,
                 hashes: &recording.hashes,
             };
+
             // The directory was made for this run, so nothing in it can be lost.
             match Restoration::plan((&writes, &stored), &view, None, &|_, _| true) {
                 Ok(restoration) => restoration.apply(self, &self.root)?,
                 Err(_) => unrestored.extend(writes.iter().map(|write| write.path.to_string())),
             }
         }
+
         let artifacts = step
             .outputs
             .iter()
@@ -269,6 +281,7 @@ impl Workspaces {
             .iter()
             .filter(|entry| !directory.join(&entry.path).exists());
         unrestored.extend(lost.map(|entry| display_path(&entry.path)));
+
         // A `working_dir` can leave the directory, also by a link, and then has files of the user.
         let inside = start
             .task
@@ -302,6 +315,7 @@ fn changed_values(
         |key: &str, value: &Value| results.known_values.contains(&fingerprint(key, value));
     let key = trace.map(|trace| &trace.key.parts);
     let is_function = matches!(task.function, Function::Process(TaskCommand::Python(_)));
+
     // The key of a cached function names the parameters that it takes or asks for.
     let arguments = key.filter(|key| {
         is_function && task.cache.is_some() && !key.contains_key(&KeyPart::ValueNames)
@@ -334,6 +348,7 @@ fn changed_values(
             }
             continue;
         }
+
         let is_same = if maps.iter().any(|names| names.items.contains(key)) {
             let is_label = |label: &Arc<str>| **label == *value.unquoted();
             step.items.iter().any(is_label) || has_same_lists()
@@ -342,14 +357,17 @@ fn changed_values(
                 || step.index_names.iter().any(|name| **name == **key)
                 || recorded.unwrap_or_else(|| is_known(key, value))
         };
+
         if !is_same {
             changes.push(format!("parameter {key} changed"));
         }
     }
+
     let initial = results
         .parameters
         .keys()
         .filter(|_| task.arguments.is_none());
+
     // Placeholders are recorded for a step with `with`, but are not in its scope.
     let recorded = step
         .inputs

@@ -189,6 +189,7 @@ impl Workspaces {
         let (Some(directory), task) = (&files.directory, &*start.task) else {
             return Ok(());
         };
+
         let (previous, patterns) = (lock(&files.contents).take(), patterns_of(task));
         let snapshot = match previous {
             None => fs::rename(&workspace.path, directory)
@@ -205,6 +206,7 @@ impl Workspaces {
                     .map_err(to_error)
             }
         };
+
         let snapshot = snapshot.inspect_err(|_| files.abandon())?;
         let python = self.virtual_environment(task, directory);
         *workspace.python = python.clone();
@@ -242,6 +244,7 @@ fn replace_matches(patterns: &[PathPattern], from: &Path, to: &Path) -> Result<(
             }
         }
     }
+
     for pattern in patterns {
         for Match { path, found } in matches(pattern, from)? {
             let source = from.join(&path);

@@ -59,6 +59,7 @@ pub fn restore_references(
     if inputs.is_empty() || is_exact {
         return;
     }
+
     let by_path: HashMap<&str, &DataRef> = inputs
         .iter()
         .filter_map(|input| Some((input.path.to_str()?, &input.reference)))
@@ -186,6 +187,7 @@ impl Returner<'_> {
                 format!("`{name}` is not a valid object"),
             ));
         };
+
         let location = self.locate(name, &self.scratch.join(OBJECTS_SUBDIR).join(file))?;
         let step = PutSource {
             disposable: Some(self.scratch),
@@ -251,9 +253,11 @@ impl Returner<'_> {
                 kind.as_str()
             )));
         }
+
         if let Some(input) = self.inputs.iter().find(|input| input.path == given) {
             return Ok(input.reference.clone());
         }
+
         // The names of these directories differ from attempt to attempt.
         let is_root = given == self.scratch || given == self.step.directory;
         let name = path
@@ -271,6 +275,7 @@ impl Returner<'_> {
         } else {
             self.step.disposable
         };
+
         let step = PutSource {
             disposable,
             ..self.step
@@ -280,6 +285,7 @@ impl Returner<'_> {
             let content = stored.map_or_else(|| writer.put_file(&location, &step, false), Ok)?;
             return Ok(DataRef::File { name, content });
         }
+
         let mut walk = Walk::new(&location);
         let allowed = self.allowed.to_vec();
         walk.excluded = &[".dagmar"];
@@ -326,12 +332,14 @@ impl Returner<'_> {
         let location = run_as::impersonate(|| path.canonicalize()).map_err(|error| {
             invalid_path(parameter, path, "cannot be read").with_detail(error.to_string())
         })?;
+
         // A project's directory also holds the inputs and scratch directories of other steps.
         let is_below = |root: &PathBuf| {
             location
                 .strip_prefix(root)
                 .is_ok_and(|it| !it.starts_with(".dagmar"))
         };
+
         let is_object = path.starts_with(self.scratch.join(OBJECTS_SUBDIR));
         if self
             .allowed
@@ -340,6 +348,7 @@ impl Returner<'_> {
         {
             return Ok(location);
         }
+
         Err(
             invalid_path(parameter, path, "is outside the step's directories")
                 .with_help("writing it to the working directory or to $DAGMAR_SCRATCH"),

@@ -228,6 +228,7 @@ impl SharedInputs {
         if let Some(input) = index.inputs.get(&key) {
             return input.clone();
         }
+
         let directory = self.root.join(&key);
         let bytes = disk_bytes(reference);
         let input = Arc::new(Input {
@@ -236,6 +237,7 @@ impl SharedInputs {
             state: Mutex::default(),
         });
         index.inputs.insert(key, input.clone());
+
         // The size is only a claim so far, and must not evict everything.
         let is_full = index.bytes > self.bytes_max() || index.inputs.len() > INPUTS_MAX;
         index.bytes = index.bytes.saturating_add(bytes);
@@ -313,6 +315,7 @@ impl Workspaces {
             self.check_allowed(reference)?;
             state.is_inherited = false;
         }
+
         let is_new =
             state.verified_at.is_none() || !self.verify(reference, &path, &input, &mut state)?;
         if is_new {
@@ -320,12 +323,14 @@ impl Workspaces {
             let unpacked = self.unpack_input(reference, &input, &staging);
             state.verified_at = Some(unpacked.inspect_err(|_| self.remove(&staging))?);
         }
+
         state.last_used = Some(SystemTime::now());
         let generation = state.generation;
         drop(state);
         if is_new && inputs.index().bytes > inputs.bytes_max() {
             inputs.shrink();
         }
+
         Ok(Some(InputGuard {
             reference: reference.clone(),
             path,
@@ -363,6 +368,7 @@ impl Workspaces {
         if state.generation == *generation && self.verify(reference, path, input, &mut state)? {
             return Ok(());
         }
+
         let name = reference.name().map(display_path).unwrap_or_default();
         let message = format!("the read-only input `{name}` was modified while the step ran");
         Err(Error::new(Code::BadProject, message)
@@ -418,6 +424,7 @@ impl Workspaces {
             DataRef::Dir { tree, .. } => Tree::load(self, tree)?,
             DataRef::Object { .. } => return Ok(false),
         };
+
         let mut walk = Walk::new(path);
         let is_same = |entry: &Entry| match (walk.next(), &entry.kind) {
             (Some(Ok((found, _))), _) if *found != *entry.path => false,
@@ -444,12 +451,14 @@ impl Workspaces {
         if changed_at(&found) < since {
             return true;
         }
+
         // The store changes the `ctime` of its blobs, and knows when it did.
         if let Ok(store) = self.store()
             && fs::metadata(store.path(content.hash)).is_ok_and(|blob| blob.ino() == found.ino())
         {
             return store.read(content.hash).is_ok();
         }
+
         // The content of an object in a bucket has no known hash, so any change to it counts.
         !is_in_bucket(content)
             && regular_file::open(path)
@@ -473,6 +482,7 @@ impl Workspaces {
         } else {
             self.start_from_spare(reference, tree, staging)?
         };
+
         let tree = self.link_large_files(tree, &into)?;
         Unpacker::new(self, Existing::ReplaceAll).unpack(&tree, &into)?;
         for (path, content) in tree.files() {
@@ -481,6 +491,7 @@ impl Workspaces {
             fs::set_permissions(&path, Permissions::from_mode(mode))
                 .map_err(|error| Error::storage("write", &path, &error))?;
         }
+
         let verified_at = if is_small {
             self.inputs.now()
         } else {
@@ -542,11 +553,13 @@ impl Workspaces {
                 && content.size > PACKED_FILE_BYTES_MAX
                 && !content.is_executable
         };
+
         let store = self.store()?;
         let is_safe = store.is_cache() || !rustix::process::geteuid().is_root();
         if !is_safe || !tree.files().any(|(_, content)| is_linkable(content)) {
             return Ok(tree);
         }
+
         self.make_room(store.root(), Footprint::default(), &tree.blob_sizes())?;
         ContentReader::new(self).prefetch(tree.files().map(|(_, content)| content))?;
         let link = |path: &Path, content: &FileContent| -> Option<()> {
@@ -558,6 +571,7 @@ impl Workspaces {
             // The store excuses a new `ctime` until it has seen the new link.
             store.read(content.hash).ok().map(drop)
         };
+
         let mut entries = tree.into_entries();
         // What cannot be linked is copied, which also reports the errors.
         entries.retain(|entry| {
@@ -615,6 +629,7 @@ fn key_of(reference: &DataRef) -> String {
         DataRef::Dir { tree, .. } => (2, tree.root),
         DataRef::Object { .. } => (3, Digest::default()),
     };
+
     let name = reference
         .name()
         .unwrap_or(Path::new(""))
@@ -699,6 +714,7 @@ fn delete(paths: Vec<PathBuf>, in_background: bool) {
             }
         }
     };
+
     if in_background {
         drop(
             std::thread::Builder::new()

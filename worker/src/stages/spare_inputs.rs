@@ -25,6 +25,7 @@ pub fn keep_spare_inputs(run_dir: &Path, store: &Path) -> bool {
     if records.is_empty() {
         return false;
     }
+
     let _ = fs::rename(&spares, run_dir.join("replaced-spares"));
     let is_new = fs::create_dir(&spares).is_ok();
     for path in records
@@ -77,6 +78,7 @@ pub(super) fn remove_differences(
         }
         (found, kind) => found.is_some_and(|found| found.kind == *kind),
     };
+
     for Entry { path, .. } in old.entries().iter().filter(|entry| !contains(&new, entry)) {
         remove_all(&directory.join(path))?;
         let parents = path
@@ -88,6 +90,7 @@ pub(super) fn remove_differences(
             .map(|parent| directory.join(parent))
             .try_for_each(fs::remove_dir);
     }
+
     let mut entries = new.into_entries();
     entries.retain(|entry| !contains(old, entry));
     Ok(entries)

@@ -239,6 +239,7 @@ fn each_trial_gets_its_own_project_copy_until_it_ends() {
     });
     fs::write(prepared[0].path().join("a/b.csv"), "changed").unwrap();
     assert_eq!(fs::read(prepared[1].path().join("a/b.csv")).unwrap(), TEXT);
+
     drop(prepared);
     fixture.wait_for_workspaces(0);
 }
@@ -250,6 +251,7 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
     for fence in ["1", "2", "../scratch/1", "../scratch/2"] {
         fs::create_dir_all(workspaces.join(fence)).unwrap();
     }
+
     let mut stages = Stages::isolated(
         directory.path(),
         Box::new(MemoryStore::default()),
@@ -259,12 +261,14 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
     stages.remove_stale(|fence| fence == Fence(2));
     let kept = stages.adopt_workspace(Fence(2), None).unwrap();
     assert_eq!(kept.path(), workspaces.join("2"));
+
     stages.prepare(start(3, &[], &["x"], &[])).unwrap();
     while workspaces.join("1").exists() || workspaces.join("../scratch/1").exists() {
         std::thread::yield_now();
     }
     assert!(stages.adopt_workspace(Fence(1), None).is_none() && kept.path().exists());
     assert!(workspaces.join("../scratch/2").exists());
+
     // A daemon that stops for a moment leaves all of them to the next one.
     stages.detach();
     drop((kept, stages));
@@ -339,6 +343,7 @@ fn artifacts_pass_between_workers() {
         ]
     );
     assert_eq!(put.outputs[2].value.unquoted(), "out/a.log (10 bytes)");
+
     first_worker.wait_for_workspaces(0);
     let mut second_worker = Fixture::isolated(&remote);
     let workspace = second_worker
@@ -346,6 +351,7 @@ fn artifacts_pass_between_workers() {
         .unwrap()
         .unwrap();
     assert_eq!(fs::read(workspace.path().join("out/a.csv")).unwrap(), TEXT);
+
     let mode = fs::metadata(workspace.path().join("tool"))
         .unwrap()
         .permissions()
@@ -380,6 +386,7 @@ fn unstored_files_are_listed_and_inputs_are_not() {
             .map(|output| output.value.unquoted())
             .collect::<Vec<_>>()
     };
+
     assert!(unstored(1, &|_| ()).is_empty());
     let written = unstored(2, &|root| {
         fs::create_dir(root.join("__pycache__")).unwrap();
@@ -402,6 +409,7 @@ fn a_missing_artifact_is_reported_with_the_available_ones() {
     fs::write(fixture.directory.path().join("b.csv"), TEXT).unwrap();
     let error = fixture.prepare(start(1, &["a.csv"], &[], &[])).unwrap_err();
     assert_eq!(error.details, ["no earlier step has stored any artifacts"]);
+
     let writer = start(2, &[], &["b.csv"], &[]);
     let put = fixture.publish(&writer, None, TrialStatus::Succeeded);
     let error = fixture
@@ -409,6 +417,7 @@ fn a_missing_artifact_is_reported_with_the_available_ones() {
         .unwrap_err();
     assert_eq!(error.message, "artifact `a.csv` not found");
     assert_eq!(error.details, ["artifacts of earlier steps: b.csv"]);
+
     // In place the file comes back as it was put, whatever happened to it since.
     fs::write(fixture.directory.path().join("b.csv"), "newer").unwrap();
     fixture
@@ -432,10 +441,12 @@ fn a_step_that_did_not_write_its_files_fails() {
         "{ended:?}"
     );
     assert!(ended.last_lines.contains("b.csv"), "{ended:?}");
+
     // A step that failed publishes what it wrote, and a missing file is no second error.
     let failed = TrialStatus::Failed(ExitReason::Code(3));
     let ended = fixture.publish(&writer, None, failed);
     assert_eq!((ended.status, ended.outputs.len()), (failed, 1));
+
     let optional = Catalog {
         is_optional: true,
         ..writer.task.catalog.clone()
@@ -467,6 +478,7 @@ fn symlinks_cannot_escape_the_step_directory() {
         ended.last_lines.contains("`link/secret` is outside"),
         "{ended:?}"
     );
+
     let file = ArtifactFile {
         path: "link/secret".into(),
         blob: Digest::of(TEXT),
@@ -542,11 +554,13 @@ fn a_directory_is_stored_without_unchanged_project_files() {
             .filter_map(|it| ArtifactFile::from_output(&it.key, &it.value));
         files.map(|file| file.path.to_string()).collect::<Vec<_>>()
     };
+
     let new = |dir: &Path| fs::write(dir.join("new"), "").unwrap();
     assert_eq!(put(1, "a", &new), ["a/new"]);
     assert_eq!(put(2, "a/*", &new), ["a/new"]);
     assert_eq!(put(3, "a/b.csv", &new), ["a/b.csv"]);
     assert_eq!(put(4, "a", &|_| ()), [""; 0]);
+
     let same = |dir: &Path| fs::write(dir.join("b.csv"), TEXT).unwrap();
     assert_eq!(put(5, "a", &same), ["a/b.csv"]);
     let copy = |dir: &Path| {
@@ -572,6 +586,7 @@ fn a_file_and_directory_conflict_is_not_a_transient_error() {
         is_executable: false,
         is_stored: true,
     };
+
     let remote = MemoryStore::default();
     remote.add(TEXT);
     let code = Some(project(&remote));
@@ -587,6 +602,7 @@ fn a_file_and_directory_conflict_is_not_a_transient_error() {
             .unwrap();
         assert_eq!(fs::read(workspace.path().join(path)).unwrap(), TEXT);
     }
+
     // The files of a user stay.
     let mut fixture = Fixture::in_place();
     let root = fixture.directory.path().to_owned();

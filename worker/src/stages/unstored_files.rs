@@ -29,6 +29,7 @@ pub fn summary(directory: &Path, stored: &[PathPattern]) -> Option<OutputValue> 
     if unstored.len() > LISTED_MAX {
         text += &format!(" and {} more", unstored.len() - LISTED_MAX);
     }
+
     let key = OutputKind::UnstoredFiles.key("");
     let value = Value::text(&text);
     (!unstored.is_empty()).then_some(OutputValue {
@@ -92,16 +93,19 @@ impl Search<'_> {
             let Ok(metadata) = entry.metadata() else {
                 continue;
             };
+
             let name = entry.file_name();
             let name = name.to_string_lossy();
             if is_unmodified_input(&metadata) || name.starts_with('.') || name == PYCACHE_DIR {
                 continue;
             }
+
             let child_path = if path.is_empty() {
                 name.into_owned()
             } else {
                 format!("{path}/{name}")
             };
+
             let mut patterns = self
                 .stored
                 .iter()

@@ -248,6 +248,7 @@ impl Workspaces {
                 .fetch_missing(&start.task, &self.root, environment);
             return self.get_inputs(start, &self.root).map(|()| None);
         }
+
         let path = self.workspace_of(start.fence);
         if let Some(working_dir) = &start.task.environment.working_dir
             && !stays_inside(Path::new(""), Path::new(working_dir))
@@ -256,12 +257,14 @@ impl Workspaces {
             return Err(Error::new(Code::BadProject, message)
                 .with_detail("each step runs in a copy of the project and cannot leave it"));
         }
+
         let created = match start.code_snapshot {
             Some(code) => self.copy_to(code, &path).map(|copy| Some(Box::new(copy))),
             None => fs::create_dir_all(&path)
                 .map(|()| None)
                 .map_err(|error| Error::storage("make", &path, &error)),
         };
+
         let created = created.and_then(|copy| {
             self.get_inputs(start, &path)?;
             self.restore_checkpoint(start, &path)?;
@@ -301,6 +304,7 @@ impl Workspaces {
         if catalog.get.is_empty() {
             return Ok(());
         }
+
         let directory = task_directory(&start.task, base);
         // A copy of the project has all of its files, also those that no step has written.
         let exists_locally = |pattern: &PathPattern| {
@@ -315,6 +319,7 @@ impl Workspaces {
                 ..Unpacker::new(self, Existing::ReplaceAll)
             }
         };
+
         let selected = select_artifacts(self, catalog, &start.scope.artifacts(), &exists_locally)?;
         selected
             .iter()
@@ -387,6 +392,7 @@ impl Workspaces {
             }
             Ok(()) => {}
         }
+
         let scratch = self.attempts.scratch_dir(outcome.fence);
         // The step may have left a link there, to a directory that its container does not show.
         let preserved = scratch.join(PUT_LINKS_SUBDIR).canonicalize().ok();
@@ -401,6 +407,7 @@ impl Workspaces {
             .collect();
         let workspace = ended.workspace.as_ref();
         let snapshot = workspace.and_then(Workspace::snapshot);
+
         // A resident process still uses the files in its directory, and not all are the step's.
         let private = workspace.filter(|workspace| workspace.resident.is_none());
         let step = PutSource {
@@ -429,6 +436,7 @@ impl Workspaces {
                     None if self.remote.is_some() => vec![&*ended.directory],
                     None => vec![&*self.root, &*ended.directory],
                 };
+
                 let own = own.into_iter().flat_map(Path::canonicalize);
                 let allowed: Vec<_> = own
                     .chain(own_scratch.clone())
@@ -448,6 +456,7 @@ impl Workspaces {
                 .store(&mut writer, &mut outcome.outputs)?;
             }
         }
+
         large_values::offload(&mut writer, &mut outcome.outputs)?;
         outcome.outputs.extend(artifacts);
         let reserved = if ended.task.is_traced() {
@@ -455,6 +464,7 @@ impl Workspaces {
         } else {
             0
         };
+
         if outcome.bytes() + reserved > OUTCOME_BYTES_MAX {
             return Err(Error::new(Code::BadProject, "the step has too many outputs to record")
                 .with_help("putting one directory instead of each file, and combining the values into one JSON object"));
@@ -465,6 +475,7 @@ impl Workspaces {
             } else {
                 &ended.task.keep
             };
+
             let stored = catalog.put.iter().chain(checkpointed);
             let stored: Vec<_> = stored
                 .filter_map(|text| PathPattern::new(text).ok())
@@ -481,6 +492,7 @@ impl Workspaces {
                 }
             }
         }
+
         outcome.outputs.sort_by(|a, b| a.key.cmp(&b.key));
         // Commit only now: a blob that no outcome names would outlive its run.
         self.upload(&writer.commit()?, is_awaited)?;
@@ -565,6 +577,7 @@ impl Workspaces {
         if let Some(project) = &*project {
             return Ok(project.clone());
         }
+
         let snapshot = if self.remote.is_some() {
             code_snapshot::load_within_limits(self, code)?
         } else {

@@ -144,6 +144,7 @@ impl Environments {
                 entries.push(&[name.as_bytes(), b"=", value.as_bytes()].concat());
             }
         }
+
         thread_counts.add_base(&mut entries);
         if !is_buffering_chosen {
             entries.push_entry(PYTHON_UNBUFFERED, b"1");
@@ -299,6 +300,7 @@ impl Environments {
         if collects_exports {
             exported_variables::create_file(&output)?;
         }
+
         let id = self.by_key.get_mut(&key).map_or(BASE_ID, |shared| {
             shared.references += 1;
             shared.id
@@ -311,6 +313,7 @@ impl Environments {
                 trace_ids::traceparent(&name.run_id, name.origin, &name.path, name.attempt);
             additions.push_entry(trace_ids::TRACEPARENT, parent.as_bytes());
         }
+
         Ok(TrialEnvironment {
             key,
             id,
@@ -369,6 +372,7 @@ impl Environments {
         } else {
             None
         };
+
         let map_environment = map.and_then(|key| self.by_key.get(&key));
         let (base_id, mut values, mut own_values) = match (map_environment, extension) {
             (Some(map), _) => {
@@ -382,6 +386,7 @@ impl Environments {
             (None, Some((base_id, values, own_values))) => (Some(base_id), values, own_values),
             (None, None) => (None, BTreeMap::new(), start.scope.flatten()),
         };
+
         self.insert_paths(start, &mut own_values);
         // A variable cannot be removed again, so a step that sees another value of a parameter does
         // not extend the environment with the first one.
@@ -396,12 +401,14 @@ impl Environments {
                 self.add_parameter_variables(start, &own_values, &mut budget, &mut entries)?;
             is_extended = fit || !is_plain;
         }
+
         values.extend(own_values);
         let mut fit = true;
         if !is_extended {
             (entries, (base_id, budget)) = (PackedStrings::new(), from_scratch);
             fit = self.add_parameter_variables(start, &values, &mut budget, &mut entries)?;
         }
+
         self.add_declared_variables(start, &values, &mut entries)?;
         for (name, value) in extra_variables {
             entries.push_entry(name, value);
@@ -409,6 +416,7 @@ impl Environments {
         if has_startup_modules(&start.task) {
             entries.push_entry(PYTHON_PATH, &self.traced_python_path(&entries));
         }
+
         let (file, file_stamp) =
             self.write_parameters(start, ParameterFile::Parameters, &values)?;
         // The last entry of a name counts, so ours come after the parameters.
@@ -416,17 +424,20 @@ impl Environments {
         if let Some(map_environment) = map_environment {
             entries.push_entry("DAGMAR_LISTS", map_environment.file.as_os_str().as_bytes());
         }
+
         if let Some(preceding) = &start.preceding_steps {
             let failures = failures_path(&file);
             create_shared(&failures)?.write_all(preceding.failures.as_bytes())?;
             entries.push_entry("DAGMAR_STATE", preceding.state.as_bytes());
             entries.push_entry("DAGMAR_FAILURES", failures.as_os_str().as_bytes());
         }
+
         add_run_variables(start, self.is_on_cluster, &mut entries);
         let id = self.define(base_id, &entries, batch);
         if let Some(map_environment) = map.and_then(|key| self.by_key.get_mut(&key)) {
             map_environment.references += 1;
         }
+
         let _keep_alive = (start.scope.clone(), Some(start.task.clone()));
         let preceding = start.preceding_steps.clone();
         let values = if is_plain && fit {
@@ -434,6 +445,7 @@ impl Environments {
         } else {
             BTreeMap::new()
         };
+
         Ok(SharedEnvironment {
             id,
             references: 0,
@@ -464,6 +476,7 @@ impl Environments {
         {
             return None;
         }
+
         let mut added = start.scope.overlay.added_since(&scope.overlay)?;
         added.retain(|(name, _)| !OutputKind::File.matches(name));
         Some((
@@ -489,6 +502,7 @@ impl Environments {
         if self.is_intact(&key) {
             return Ok(key);
         }
+
         let references = self
             .by_key
             .remove(&key)
@@ -603,6 +617,7 @@ impl Environments {
                 let message = format!("the variables in `env` exceed the limit of {limit} MiB");
                 return Err(invalid_data(message));
             }
+
             if name == PYTHON_PATH {
                 entries.push_entry(name, &with_library(value.as_bytes(), &self.library));
             } else {
@@ -685,6 +700,7 @@ impl Environments {
             for map in shared.map {
                 self.unreference(map);
             }
+
             let failures = shared.preceding.map(|_| failures_path(&shared.file));
             for file in [Some(shared.file), failures].into_iter().flatten() {
                 if let Err(error) = fs::remove_file(&file) {
@@ -856,12 +872,14 @@ fn add_run_variables(start: &StartTrial, is_on_cluster: bool, entries: &mut Pack
     for name in ["DAGMAR_RUN", "MAGNUS_RUN_ID", "RUNNABLE_RUN_ID"] {
         entries.push_entry(name, run);
     }
+
     for name in ["DAGMAR_TAG", "MAGNUS_RUN_TAG", "RUNNABLE_RUN_TAG"] {
         entries.push_entry(name, tag);
     }
     if let Some(time) = start.name.scheduled_time {
         entries.push_entry("DAGMAR_SCHEDULED_TIME", time.rfc3339_seconds().as_bytes());
     }
+
     if gets_variables(&start.task)
         && let Some(items) = parameters::items_text(&start.scope, &start.name.maps)
     {
@@ -886,6 +904,7 @@ fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     ] {
         entries.push_entry(variable, name.attempt.to_string().as_bytes());
     }
+
     entries.push_entry("DAGMAR_FENCE", start.fence.to_string().as_bytes());
     entries.push_entry("DAGMAR_TRIAL", format!("{key}:{}", name.attempt).as_bytes());
     // After a retry, the same index of a list can hold another item.
@@ -894,6 +913,7 @@ fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     } else {
         parameters::items_identity(&start.scope, &name.maps)
     };
+
     let items = items.map_or_else(String::new, |items| {
         format!(":{:.8}", Digest::of(items.as_bytes()))
     });

@@ -76,6 +76,7 @@ pub fn with_preamble<'a>(script: &'a str, returns: &[Return]) -> (Cow<'a, str>, 
         let exporting = format!("{{ \\export {};\\export -p;}}", declared.join(" "));
         Cow::Owned(PREAMBLE.replacen(r"{ \export -p;}", &exporting, 1))
     };
+
     let start = script.len() - script.trim_start_matches([' ', '\t', '\n']).len();
     let (blank, text) = script.split_at(start);
     // The shell expands an alias only after the line that defines it.
@@ -156,6 +157,7 @@ pub fn outputs(
             reason,
         });
     }
+
     let mut changed = BTreeMap::new();
     let exported = parse_variables(exports, returns)?;
     for prefix in PREFIXES {
@@ -165,12 +167,14 @@ pub fn outputs(
             let Some(name) = name.filter(|name| !name.is_empty()) else {
                 continue;
             };
+
             if parameters
                 .get(&name)
                 .is_some_and(|value| is_unchanged(value, text))
             {
                 continue;
             }
+
             let error = |reason: &str| BadOutput {
                 location: OutputLocation::Variable(variable.clone()),
                 reason: reason.to_owned(),
@@ -181,6 +185,7 @@ pub fn outputs(
                     parameter::NAME_RULE
                 )));
             }
+
             let Ok(text) = std::str::from_utf8(text) else {
                 return Err(error("invalid UTF-8; a parameter must be text or JSON"));
             };
@@ -193,6 +198,7 @@ pub fn outputs(
             changed.insert(name, output);
         }
     }
+
     for Return { name, .. } in returns {
         let Some(text) = exported.get(name) else {
             continue;
@@ -204,6 +210,7 @@ pub fn outputs(
                 reason,
             });
         };
+
         let value = kinds.parse(name, text);
         let output = OutputValue {
             key: OutputKind::Parameter.key(name),
@@ -245,6 +252,7 @@ fn parse_variables(
                 reason,
             });
         };
+
         // `export name=text`, `declare -x name=text`; without `=` it has no value. `declare -ax`
         // is a list of bash, and `-Ax` a table.
         let is_list = words.get(1).is_some_and(|flags| {
@@ -257,12 +265,14 @@ fn parse_variables(
         else {
             continue;
         };
+
         let Some(equals) = word.iter().position(|byte| *byte == b'=') else {
             continue;
         };
         let Ok(name) = std::str::from_utf8(&word[..equals]) else {
             continue;
         };
+
         let is_reserved = parameter::is_variable(name) || step_metrics::is_variable(name);
         if is_reserved || returns.iter().any(|entry| entry.name == name) {
             if is_list {
@@ -370,6 +380,7 @@ mod tests {
             actual,
             [("new", "{\"a\": 1}", File), ("text", "\"a b\"", File)]
         );
+
         let (script, has_preamble) = with_preamble("x=1", &returns);
         assert!(
             has_preamble && script.contains(r"\export text new unset;\export -p"),
@@ -451,6 +462,7 @@ mod tests {
         ] {
             assert!(!has_preamble(script), "{script}");
         }
+
         for script in [
             "export MAGNUS_PRM_x=1",
             "cd a;. ./b",

@@ -117,6 +117,7 @@ mod tests {
         let later = Instant::now() + HOME_IDLE_TIME;
         assert_eq!(homes.expire(later, HOME_IDLE_TIME).len(), 1);
         assert!(!left.exists() && busy.0.join(TEMP_SUBDIR).exists());
+
         drop(busy);
         assert_eq!(
             homes

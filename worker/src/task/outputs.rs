@@ -55,12 +55,14 @@ pub fn collect(
     let (Some(exported), Some(parameters)) = (exported.transpose()?, parameters) else {
         return Ok(lines);
     };
+
     let deleted = || BadOutput {
         location: OutputLocation::Exports,
         reason: "their file was deleted before the script ended; do not delete the directory of \
                  $DAGMAR_OUTPUT"
             .into(),
     };
+
     let exported = exported.ok_or_else(deleted)?;
     let mut merged = exported_variables::outputs(&exported, parameters, returns, kinds)?;
     for (name, output) in &merged {
@@ -69,6 +71,7 @@ pub fn collect(
             reason,
         })?;
     }
+
     // A line of the file wins over a variable.
     merged.extend(
         lines
@@ -101,6 +104,7 @@ fn check_is_data(name: &str, value: &Value) -> Result<(), String> {
     } else {
         &[]
     };
+
     match keys.iter().copied().find(is_key) {
         Some(key) => Err(format!(
             "`{}` contains the reserved key `{key}`",
@@ -133,6 +137,7 @@ fn read(
         location: location.clone(),
         reason,
     };
+
     // The task may have left a link or a FIFO here: do not follow the one, nor wait for the other.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
     let file = match run_as::impersonate(|| rustix::fs::open(path, flags, Mode::empty())) {
@@ -145,6 +150,7 @@ fn read(
         }
         Err(errno) => return Err(error_at(format!("cannot read the file: {errno}"))),
     };
+
     match file.metadata() {
         Ok(metadata) if metadata.is_file() => {}
         Ok(_) => {
@@ -154,6 +160,7 @@ fn read(
         }
         Err(error) => return Err(error_at(format!("cannot read the file: {error}"))),
     }
+
     let mut bytes = Vec::new();
     if let Err(error) = file.take(max_bytes as u64 + 1).read_to_end(&mut bytes) {
         return Err(error_at(format!("cannot read the file: {error}")));
@@ -170,6 +177,7 @@ pub fn append_identity(path: &Path, identity: &OutputValue) -> io::Result<()> {
     let kind = OutputKind::CodeIdentity
         .name_in(&identity.key)
         .unwrap_or_default();
+
     // The task may have left a line without an end.
     let line = format!("\n{CODE}{kind}={}\n", identity.value.raw_json());
     // As above: the task may have left a link or a FIFO here.
@@ -274,11 +282,13 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
                 "a step can have at most {OUTPUTS_MAX} outputs; combine them into one JSON value"
             )));
         }
+
         if let Some(other) = parse_other(line) {
             let other = other.ok_or_else(|| bad("invalid file record"))?;
             others.insert(other.key.clone(), other);
             continue;
         }
+
         if let Some(typed) = line.strip_prefix(MARK) {
             let Some((name, precedence, value)) = parse_typed(typed, kinds) else {
                 return Err(bad("invalid typed value; expected `name=value`"));
@@ -286,12 +296,14 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             add_ranked(&mut values, name, (precedence, value));
             continue;
         }
+
         let (split_at, heredoc) = match (line.find('='), line.find("<<")) {
             (Some(equals), Some(marker)) if marker < equals => (marker, true),
             (None, Some(marker)) => (marker, true),
             (Some(equals), _) => (equals, false),
             (None, None) => return Err(bad("missing `=`; expected `name=value`")),
         };
+
         let name = line[..split_at].trim();
         if name.is_empty() {
             return Err(bad("missing name; expected `name=value`"));
@@ -303,6 +315,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
                 sanitize(name)
             )));
         }
+
         let value = if heredoc {
             let text = lines.read_heredoc(line[split_at + 2..].trim(), number)?;
             kinds.parse(name, &text)
@@ -312,6 +325,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
         check_is_data(name, &value).map_err(|reason| bad(&reason))?;
         add_ranked(&mut values, name, (Precedence::Line, value));
     }
+
     let size: usize = values
         .iter()
         .map(|(name, (_, value))| name.len() + value.raw_json().len())
@@ -349,6 +363,7 @@ fn by_name(
             OutputSource::File
         },
     };
+
     let all = others.into_values().chain(values.into_iter().map(output));
     let sorted: BTreeMap<Arc<str>, OutputValue> =
         all.map(|output| (output.key.clone(), output)).collect();
@@ -429,6 +444,7 @@ impl<'a> Lines<'a> {
                 "missing delimiter after `<<`; expected `name<<END`".to_owned()
             ));
         }
+
         let mut text = String::new();
         let mut first = true;
         while let Some(line) = self.next()? {
@@ -440,6 +456,7 @@ impl<'a> Lines<'a> {
             }
             text.push_str(line);
         }
+
         Err(bad(format!(
             "unterminated multi-line value; expected a line `{end}`"
         )))
@@ -536,6 +553,7 @@ mod tests {
         assert_rejected(b"\n\n=1\n", OutputLocation::Line(3), "missing name");
         assert_rejected(b"  =1\n", OutputLocation::Line(1), "missing name");
         assert_rejected(b"a=1\nb=\xff\n", OutputLocation::Line(2), "invalid UTF-8");
+
         let invalid =
             |name: &str| format!("invalid parameter name `{name}`: {}", parameter::NAME_RULE);
         assert_rejected(b"a\x07b=1\n", OutputLocation::Line(1), &invalid("a\\u{7}b"));
@@ -546,6 +564,7 @@ mod tests {
             &invalid("a\\u{0}"),
         );
         assert_rejected(b"x y<<END\nEND\n", OutputLocation::Line(1), &invalid("x y"));
+
         let long = "n".repeat(300);
         let short = "n".repeat(60);
         assert_rejected(
@@ -597,6 +616,7 @@ mod tests {
             ("version", "\"1.10\"", File),
         ];
         assert_eq!(found, expected);
+
         for bad in [
             "",
             "return",
@@ -668,6 +688,7 @@ mod tests {
             assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
             collected
         };
+
         let all = create(
             "x=1\nb=2\n",
             "export MAGNUS_PRM_x=9\nexport MAGNUS_PRM_a=3\n",
@@ -682,6 +703,7 @@ mod tests {
             all,
             [("a", "3", Variable), ("b", "2", File), ("x", "1", File)]
         );
+
         let exports = format!("export DAGMAR_PRM_b={}", "x".repeat(1_000));
         let much = "x".repeat(VALUES_BYTES_MAX - 100);
         let bad = create(&format!("a={much}\n"), &exports)
@@ -691,6 +713,7 @@ mod tests {
             bad.starts_with("step outputs: the total size exceeds 64 MiB; "),
             "{bad}"
         );
+
         let refused = || {
             let collected = collect(
                 &path,
@@ -700,11 +723,13 @@ mod tests {
             );
             collected.unwrap_err().to_string()
         };
+
         let bad = refused();
         assert!(
             bad.starts_with("exported variables: their file was deleted"),
             "{bad}"
         );
+
         fs::create_dir(exported_variables::exports_path(&path)).unwrap();
         let bad = refused();
         assert!(

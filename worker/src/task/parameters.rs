@@ -135,6 +135,7 @@ pub fn for_each_given(start: &StartTrial, visit: &mut dyn FnMut(&Arc<str>, &Valu
     let Some(map) = map_scope(scope, maps) else {
         return scope.for_each(visit);
     };
+
     let lists = lists(map, maps);
     map.for_each(&mut |name, value| {
         if !lists.get(name).is_some_and(|list| list.ptr_eq(value)) {
@@ -197,6 +198,7 @@ fn items_object(scope: &Scope, maps: &[MapNames], convert: fn(&Value) -> Value) 
             .as_deref()
             .and_then(|enclosing| enclosing.base.as_deref());
     }
+
     items.reverse();
     let items = items
         .iter()
@@ -222,6 +224,7 @@ pub fn add_variables(
     if size > *budget {
         return false;
     }
+
     *budget -= size;
     for prefix in PREFIXES {
         entries.push_entry(&format!("{prefix}{name}"), value.raw_json().as_bytes());
@@ -341,16 +344,19 @@ mod tests {
             };
             all.iter().map(one).collect::<Vec<_>>()
         };
+
         let initial = scope_with("a", "0", None);
         assert_eq!(
             items_text(&scope_with("b", "1", Some(initial.clone())), &[]),
             None
         );
+
         // A value that a step wrote under the item's name is not the item.
         let item = scope_with("a", "{\"k\":1}", Some(scope_with("c", "2", Some(initial))));
         let in_one = scope_with("a", "written", Some(item));
         let one = items_text(&in_one, &names(&["a"]));
         assert_eq!(one.as_deref(), Some(r#"{"a": {"k": 1}}"#));
+
         let in_two = |name| {
             scope_with(
                 "z",
@@ -358,10 +364,12 @@ mod tests {
                 Some(scope_with(name, "\"x y\"", Some(in_one.clone()))),
             )
         };
+
         let two = items_text(&in_two("b"), &names(&["a", "b"]));
         assert_eq!(two.as_deref(), Some(r#"{"a": {"k": 1}, "b": "x y"}"#));
         let inner = items_text(&in_two("a"), &names(&["a", "a"]));
         assert_eq!(inner.as_deref(), Some(r#"{"a": "x y"}"#));
+
         let large = format!("\"{}\"", "y".repeat(ENVIRONMENT_VALUE_BYTES_MAX));
         let large = scope_with("z", "9", Some(scope_with("a", &large, None)));
         assert_eq!(items_text(&large, &names(&["a"])), None);
@@ -407,6 +415,7 @@ mod tests {
                 ..scope(&[])
             }
         };
+
         let text = items_text(&trial(b"x"), &maps);
         assert_eq!(text.as_deref(), Some(r#"{"rate": 1, "file": "a/b.jpg"}"#));
         assert_ne!(
@@ -430,6 +439,7 @@ mod tests {
         check(&packed, "large", None);
         check(&packed, "DAGMAR_PRM_large", None);
         assert!(packed.view().value_of("fits").is_some());
+
         check(&packed, "nul", None);
         check(&packed, "DAGMAR_PRM_nul", Some("\"a\\u0000b\""));
         let text = file_text(&values(&all));
@@ -452,6 +462,7 @@ mod tests {
             .collect();
         let packed = variables(&all);
         assert!(packed.view().bytes().len() <= ENVIRONMENT_BYTES_MAX);
+
         for name in &names {
             let forms = PREFIXES.iter().map(|prefix| format!("{prefix}{name}"));
             let present = forms

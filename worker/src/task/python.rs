@@ -165,11 +165,13 @@ pub fn shared_library_dir(inherited: &[(OsString, OsString)]) -> Option<PathBuf>
     if dir.is_relative() || !is_own(&dir) {
         return None;
     }
+
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(&dir)
         .ok()?;
+
     // The home directory may be in a repository.
     write_missing(&dir.join(".gitignore"), "*\n").ok()?;
     dir.canonicalize().ok().filter(|dir| is_own(dir))
@@ -188,6 +190,7 @@ fn install_library(parent: &Path) -> io::Result<PathBuf> {
     for &(name, text) in PACKAGE {
         write_missing(&library.join("dagmar").join(name), text)?;
     }
+
     for name in ALIASES {
         write_missing(&library.join(name), ALIAS_SHIM)?;
     }
@@ -222,6 +225,7 @@ impl PythonSdk {
             fs::create_dir_all(&preload_dir)?;
             user.chown_tree(&preload_dir)?;
         }
+
         let library = shared.and_then(|dir| install_library(dir).ok());
         let library = library.map_or_else(|| install_library(&own_dir), Ok)?;
         let is_virtual_env = |(name, _): &&(OsString, OsString)| name == VIRTUAL_ENV;
@@ -289,6 +293,7 @@ impl PythonSdk {
         } else {
             "function"
         };
+
         let interpreter = self.interpreter(
             function.interpreter.as_deref(),
             task,
@@ -370,12 +375,14 @@ impl PythonSdk {
                 None => configured.into(),
             };
         }
+
         if task.environment.container.is_some() {
             return "python3".into();
         }
         if let Some(environment) = environment {
             return environment.interpreter();
         }
+
         let declared = task
             .environment
             .env
@@ -426,6 +433,7 @@ mod tests {
             fs::create_dir_all(root.join(dir).join("bin")).unwrap();
             fs::write(root.join(dir).join("bin/python3"), "").unwrap();
         }
+
         let python = |virtual_env: Option<&str>| PythonSdk {
             in_place: PathBuf::new(),
             library: root.clone(),
@@ -434,6 +442,7 @@ mod tests {
             virtual_env: virtual_env.map(|name| root.join(name)),
             environments: root.join("environments"),
         };
+
         let local = root.join("project/.venv/bin/python3");
         let active = root.join("active/bin/python3");
         check(&python(None), None, &[], Path::new("python3"));
@@ -481,6 +490,7 @@ mod tests {
         fs::write(path("errors.py"), "").unwrap();
         let second = install("b");
         assert!(second.library == first.library && first.library.starts_with(&shared));
+
         for &(name, text) in PACKAGE {
             assert_eq!(fs::read_to_string(path(name)).unwrap(), text);
         }
@@ -519,6 +529,7 @@ mod tests {
                 }
             }
         }
+
         modules.retain(|name| name != "compat/alias_shim.py");
         modules.sort();
         assert_eq!(

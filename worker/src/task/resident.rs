@@ -29,6 +29,7 @@ pub fn process_arguments(task: &Task, scope: &Scope) -> Parameters {
             .flatten()
             .map(|argument| argument.name())
     };
+
     let is_loaded_once = |name: &&str| name.starts_with(CONSTRUCTOR_PREFIX) || *name == FUNCTION;
     let mut found = Parameters::new();
     let mut pending = Vec::from_iter(names().filter(is_loaded_once));

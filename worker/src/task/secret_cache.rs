@@ -68,6 +68,7 @@ impl SecretCaches {
                 ..SecretCache::default()
             })
         };
+
         if !start
             .task
             .secrets
@@ -76,6 +77,7 @@ impl SecretCaches {
         {
             return new();
         }
+
         let key = SecretCacheKey::of(start);
         let mut caches = lock(&self.caches);
         if caches.len() >= CACHES_MAX
@@ -84,6 +86,7 @@ impl SecretCaches {
         {
             caches.retain(|_, (last_used, _)| *last_used > oldest);
         }
+
         while caches
             .values()
             .map(|(_, cache)| cache.bytes())
@@ -93,6 +96,7 @@ impl SecretCaches {
         {
             caches.retain(|_, (last_used, _)| *last_used > oldest);
         }
+
         let (last_used, secret_cache) =
             caches.entry(key).or_insert_with(|| (Instant::now(), new()));
         *last_used = Instant::now();
@@ -176,6 +180,7 @@ impl SecretCache {
             let Some(lookup) = secrets::fetch(source, &names, command) else {
                 continue;
             };
+
             // Secrets that are only masked need not exist.
             let failures = names.iter().zip(&lookup).filter(|(name, lookup)| {
                 lookup.is_err()
@@ -258,12 +263,14 @@ mod tests {
         };
         let task = task(source.clone(), &["TOKEN"]);
         assert!(secret_cache.needs_fetch(&task) && secret_cache.find(&source, "TOKEN").is_none());
+
         secret_cache.fetch_missing(&task, directory.path(), &[]);
         match (secret_cache.find(&source, "TOKEN").unwrap(), expected) {
             (Ok(actual), Ok(expected)) => assert_eq!(actual, expected.as_bytes()),
             (Err(actual), Err(expected)) => assert!(actual.contains(expected), "{actual}"),
             (actual, _) => panic!("{actual:?}"),
         }
+
         assert_eq!(
             secret_cache.needs_fetch(&task),
             expected.is_err(),

@@ -51,6 +51,7 @@ fn labels_of<'a>(
             (all, _) => *all = NamespaceSet::All,
         }
     }
+
     merged
         .iter()
         .filter_map(|(name, to)| location.granted_label(name, to))
@@ -131,6 +132,7 @@ impl HostSecrets {
         else {
             return Ok(());
         };
+
         let grants = &self.grants.aws_secrets;
         let namespace = &self.namespace;
         let id = if location.is_empty() {
@@ -138,6 +140,7 @@ impl HostSecrets {
         } else {
             location.clone()
         };
+
         // An ARN can name any secret, so it must not pass for a name that starts with `a`.
         let covers = |granted: &String| {
             id.starts_with(granted)
@@ -151,6 +154,7 @@ impl HostSecrets {
         {
             return Ok(());
         }
+
         Err(format!(
             "the namespace `{namespace}` has no secret `{id}` in AWS Secrets Manager; start the \
              worker with `--aws-secrets {namespace}:{id}`"

@@ -76,6 +76,7 @@ impl TaskSecrets {
                 let _ = original.mask(value);
             }
         }
+
         for value in original.values.view().iter() {
             self.values.push(value.to_bytes());
         }
@@ -93,6 +94,7 @@ impl TaskSecrets {
                 self.values.push(part.as_bytes());
             }
         }
+
         if self.values.push(value) {
             Ok(())
         } else {
@@ -120,6 +122,7 @@ pub fn look_up(
     if secrets.is_empty() {
         return Ok(resolved);
     }
+
     let source = OpenSource::open(&secrets.source, environment, secret_cache, roots);
     for name in &secrets.names {
         let Some(value) = source.find(name) else {
@@ -143,6 +146,7 @@ pub fn look_up(
             Err(bad @ BadSecret::TooLarge) => Err(bad.describe(name)),
         }
     };
+
     let mut on_demand = Vec::new();
     for name in &secrets.on_demand {
         on_demand.extend(mask_optional(&source, name)?);
@@ -150,6 +154,7 @@ pub fn look_up(
     for name in &secrets.masked {
         mask_optional(&source, name)?;
     }
+
     for (other, names) in &secrets.other_sources {
         let source = OpenSource::open(other, environment, secret_cache, roots);
         for name in names {
@@ -189,6 +194,7 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
         let original = output.clone();
         mask_value(masks, output);
         let OutputId { kind, name } = OutputId::from_key(&original.key);
+
         // The path of a file that is yet to be stored must stay intact.
         if kind != OutputKind::FileRequest {
             let mut masked = masks.mask_str(name);
@@ -200,6 +206,7 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
             }
             output.key = kind.key(&masked);
         }
+
         if *output != original && !kind.is_log_only() {
             let name = OutputId::from_key(&output.key).name;
             warnings +=
@@ -463,6 +470,7 @@ mod tests {
             mask_outputs(&masks, std::slice::from_mut(&mut output));
             assert_eq!([&*output.key, output.value.raw_json()], expected);
         };
+
         check("x", "12345678", ["x", "\"***\""]);
         check("x", "pass\"word!", ["x", "\"***!\""]);
         check("x", "[1,2]", ["x", "[1, 2]"]);

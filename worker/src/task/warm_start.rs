@@ -50,11 +50,13 @@ impl ColdSteps {
             return None;
         };
         let step = step_of(&start.name);
+
         // Another worker may have seen what ended the last attempt.
         let is_direct = crate::executor::for_task(&start.task).is_direct();
         if function.cold_start || !is_direct || start.name.attempt > 1 || self.0.contains(&step) {
             return None;
         }
+
         // Preloaded modules would see the placeholders instead of their values.
         if start
             .task
@@ -65,6 +67,7 @@ impl ColdSteps {
         {
             return None;
         }
+
         if environment.is_some_and(|environment| !environment.is_built) {
             return None;
         }
@@ -77,6 +80,7 @@ impl ColdSteps {
         if is_copy && interpreter.starts_with(project) {
             return None;
         }
+
         let mut changes = environment_changes(python, &start.task);
         // Libraries read these when they are imported.
         for entry in additions.view().iter().map(|entry| entry.to_bytes()) {
@@ -88,6 +92,7 @@ impl ColdSteps {
                 changes.push(entry);
             }
         }
+
         let mut argv = PackedStrings::new();
         argv.push(interpreter.as_os_str().as_bytes());
         argv.push(
@@ -97,12 +102,14 @@ impl ColdSteps {
                 .as_os_str()
                 .as_bytes(),
         );
+
         // The project in a copy changes with each trial.
         let shared_project = if is_copy {
             b""
         } else {
             project.as_os_str().as_bytes()
         };
+
         // Each combination of settings has its own file.
         let mut key = [
             argv.view().bytes(),
@@ -116,11 +123,13 @@ impl ColdSteps {
             let top = if is_copy { project } else { Path::new("") };
             key.extend(version_files(&task_directory(&start.task, project), top));
         }
+
         let name = format!("ahead-{}", &Digest::of(&key).to_string()[..16]);
         let file = python.preload_file(&name);
         argv.push(file.as_os_str().as_bytes());
         argv.push(shared_project);
         additions.push_entry(PRELOAD_VARIABLE, file.as_os_str().as_bytes());
+
         // Preloaded modules remember these, so runs with their own homes share no server.
         for (name, value) in home {
             changes.push_entry(name, value);
@@ -180,6 +189,7 @@ fn environment_changes(python: &PythonSdk, task: &Task) -> PackedStrings {
             changes.push_entry(name, value);
         }
     }
+
     for (source, name) in task.secrets.all() {
         changes.push(name.as_bytes());
         if let SecretSource::Environment { prefix, suffix } = source {

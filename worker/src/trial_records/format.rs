@@ -85,6 +85,7 @@ impl Record {
             6 => return outcome::decode(fields).map(Record::Finished),
             _ => {}
         }
+
         let (fence, fields) = fields.split_first_chunk()?;
         let fence = Fence(u64::from_le_bytes(*fence));
         match (tag, fields.len()) {
@@ -154,6 +155,7 @@ mod tests {
         for record in records.iter() {
             record.seal_into(&mut bytes);
         }
+
         let golden = dagmar_golden::frozen("worker-records-v1.bin", &bytes);
         let mut rest = &golden[..];
         for record in records {

@@ -69,6 +69,7 @@ impl Leftovers {
                     Err(EnvelopeError::Torn { .. }) => break,
                     Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
                 };
+
             rest = remainder;
             let Some(record) = Record::decode(body) else {
                 return Err(io::Error::new(
@@ -76,12 +77,14 @@ impl Leftovers {
                     "unknown record type",
                 ));
             };
+
             if !leftovers.has_records && !matches!(record, Record::Opened { .. }) {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "the first record is missing",
                 ));
             }
+
             match record {
                 Record::Opened { boot, mark } => {
                     leftovers.has_records = true;
@@ -110,12 +113,14 @@ impl Leftovers {
                 }
             }
         }
+
         if leftovers.mark.is_none() {
             // The host has restarted, and files that a step wrote may be lost: it runs again.
             for trial in leftovers.open.values_mut() {
                 trial.outcome = None;
             }
         }
+
         let intact_length = (bytes.len() - rest.len()) as u64;
         Ok((
             leftovers,
@@ -154,6 +159,7 @@ pub(super) fn kill_groups<'a>(processes: impl Iterator<Item = &'a RecordedProces
     for stat in killed.iter() {
         procfs::kill(stat.pid);
     }
+
     let is_alive = |original: &ProcessStat| {
         let now = procfs::stat(original.pid);
         now.is_some_and(|now| now.start_ticks == original.start_ticks && !now.zombie)
@@ -175,6 +181,7 @@ fn group_of(process: &RecordedProcess) -> Vec<ProcessStat> {
     if leader.start_ticks.abs_diff(expected) > START_SLACK_TICKS || leader.group != process.pid {
         return Vec::new();
     }
+
     // The supervisor has reported this pid, and steps can take over a process of their own user.
     if !run_as::may_own_process(process.pid) {
         return Vec::new();
@@ -256,6 +263,7 @@ mod tests {
         let later = Sleeper::new("");
         assert!(leftovers_with(&mark, None).sweep() >= 1);
         assert!(marked.is_gone());
+
         // The same pid with another start time is not the recorded process.
         leftovers_with(&mark, later.recorded(boot_us.saturating_sub(3_600_000_000))).sweep();
         leftovers_with(&mark, unmarked.recorded(boot_us)).sweep();

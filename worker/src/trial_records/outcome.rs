@@ -36,6 +36,7 @@ pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
         TrialStatus::Failed(ExitReason::ProcessLimit) => (8, 0),
         TrialStatus::Failed(ExitReason::OutOfDisk) => (9, 0),
     };
+
     out.push(kind);
     out.extend(detail.to_le_bytes());
     out.extend(started_at.0.to_le_bytes());
@@ -56,6 +57,7 @@ pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
             out.extend(number.to_le_bytes());
         }
     }
+
     out.push(u8::from(usage.is_some()));
     if let Some(usage) = usage {
         out.extend(usage.cpu_time.0.to_le_bytes());
@@ -63,6 +65,7 @@ pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
         out.extend(usage.requested_cpu_millis.to_le_bytes());
         out.extend(usage.requested_memory.to_le_bytes());
     }
+
     write_text(last_lines, out);
     for output in outputs {
         out.push(match output.source {
@@ -98,6 +101,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
         9 => TrialStatus::Failed(ExitReason::OutOfDisk),
         _ => return None,
     };
+
     let started_at = WallTime(i64::from_le_bytes(fields.take()?));
     let duration = Span(u64::from_le_bytes(fields.take()?));
     let log = match fields.take()? {
@@ -112,6 +116,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
         }),
         _ => return None,
     };
+
     let usage = match fields.take()? {
         [0] => None,
         [1] => Some(ResourceUsage {
@@ -122,6 +127,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
         }),
         _ => return None,
     };
+
     let last_lines = fields.text()?.into();
     let mut outputs = Vec::new();
     while !fields.0.is_empty() {
@@ -138,6 +144,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
             source,
         });
     }
+
     Some(Outcome {
         fence,
         status,

@@ -41,6 +41,7 @@ impl Fixture {
                 .map_or(String::new(), |describe| format!(" {:?}", describe.status));
             format!("{fence}{began}{ended}")
         };
+
         open.into_iter()
             .map(describe)
             .collect::<Vec<_>>()
@@ -91,19 +92,23 @@ fn open_trials_are_recovered_from_records_truncated_at_any_byte() {
     records.started(process(4));
     records.finished(&succeeded(4));
     records.acknowledged(Fence(1));
+
     // The process has ended, but the leader has not acknowledged it yet.
     records.process_gone(Fence(2));
     records.write().unwrap();
     assert_eq!(fixture.open_trials(), "2 began, 3, 4 Succeeded");
+
     let leftovers = Leftovers::read(&fixture.path()).unwrap();
     assert!(leftovers.has_records && leftovers.mark.is_some());
     let bytes = fs::read(fixture.path()).unwrap();
+
     // A daemon that dies before its first hello preserves the trials that it found.
     fixture.records = TrialRecords::create(&fixture.path(), &mark(), leftovers.open).unwrap();
     assert_eq!(fixture.open_trials(), "2, 3, 4 Succeeded");
     for length in 0..bytes.len() {
         Leftovers::replay(&bytes[..length], "boot").unwrap();
     }
+
     let header_length = fixture.records.header.len();
     assert!(
         !Leftovers::replay(&bytes[..header_length - 1], "boot")
@@ -114,6 +119,7 @@ fn open_trials_are_recovered_from_records_truncated_at_any_byte() {
         Leftovers::replay(&bytes[header_length..], "boot").is_err(),
         "no head"
     );
+
     for bit in 0..bytes.len() * 8 {
         let mut damaged = bytes.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
@@ -155,6 +161,7 @@ fn a_long_file_is_compacted() {
         fence += 1_000;
         fixture.records.write().unwrap();
     }
+
     fixture.request([fence]);
     fixture.records.write().unwrap();
     assert!(fs::metadata(fixture.path()).unwrap().len() < 1_000);
@@ -189,6 +196,7 @@ fn truncation_of_durable_records_is_detected() {
             "cut to {length} of {durable}"
         );
     }
+
     fs::write(&path, &bytes[..durable - 1]).unwrap();
     for bit in 0..watermark_bytes.len() * 8 {
         let mut damaged = watermark_bytes.clone();
@@ -199,6 +207,7 @@ fn truncation_of_durable_records_is_detected() {
             "bit {bit} of the watermark hides the truncation"
         );
     }
+
     // The watermark belongs to the old file, not to the shorter one of the next daemon.
     fs::write(&watermark, watermark_bytes).unwrap();
     fs::write(&path, &bytes).unwrap();
@@ -229,6 +238,7 @@ fn records_of_a_running_supervisor_can_shrink_repeatedly() {
     for fence in (1..=20) {
         records.requested(Fence(fence), trial(fence));
     }
+
     records.write().unwrap();
     records.sync(true).unwrap();
     for _ in 0..2 {

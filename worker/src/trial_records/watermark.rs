@@ -83,6 +83,7 @@ pub(super) fn check(
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
+
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, DamagedWatermark);
     let (_, body) =
         envelope::open(EnvelopeKind::WorkerRecord, VERSION, &bytes).map_err(|_| damaged())?;

@@ -48,6 +48,7 @@ impl VirtualEnvironment {
                 file.file_name().unwrap_or_default().display()
             ));
         }
+
         eprintln!("building the Python environment {}", self.dir.display());
         let builder = Builder {
             environment: self,
@@ -70,6 +71,7 @@ impl VirtualEnvironment {
             .mode(0o700)
             .create(parent)?;
         let path = self.dir.with_extension("lock");
+
         // Opening a named pipe would block every step that needs this environment.
         if fs::metadata(&path).is_ok_and(|metadata| !metadata.is_file()) {
             fs::remove_file(&path)?;
@@ -114,6 +116,7 @@ impl Builder<'_> {
             (false, "") => command("python3", &["-m", "venv"]),
             (false, version) => command(&format!("python{version}"), &["-m", "venv"]),
         };
+
         // uv reads `requires-python` and `.python-version` there.
         create.current_dir(self.uv_project().unwrap_or(Path::new(".")));
         run(
@@ -138,6 +141,7 @@ impl Builder<'_> {
         if environment.file.is_none() && environment.packages.is_empty() {
             return Ok(());
         }
+
         let mut pip = self.installer();
         let omits_dependencies = environment.is_locked && environment.format.is_none();
         pip.args(omits_dependencies.then_some("--no-deps"))
@@ -148,6 +152,7 @@ impl Builder<'_> {
                 .iter()
                 .flat_map(|file| [OsStr::new("-r"), file.as_os_str()]),
         );
+
         // As constraints, the pinned versions leave indexes, URLs and paths to the requirements.
         if let Some(pin) = environment.pin.as_ref().filter(|_| !environment.is_exact) {
             let constraints = environment.dir.join("dagmar-constraints.txt");
@@ -254,6 +259,7 @@ impl Builder<'_> {
                 fs::set_permissions(&pip, fs::Permissions::from_mode(0o755))?;
             }
         }
+
         let mut python = run_as::command(self.environment.interpreter());
         let version = python
             .args(["-IS", "-c", "import sys; print(sys.version.split()[0])"])
@@ -263,6 +269,7 @@ impl Builder<'_> {
                 String::from_utf8_lossy(&version.stderr).into_owned(),
             ));
         }
+
         fs::write(
             dir.join(HASHES_FILE),
             serde_json::to_vec(&integrity::hashes(dir))?,

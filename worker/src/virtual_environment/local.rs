@@ -95,6 +95,7 @@ fn hash_sources(dir: &Path, is_in_package: bool) -> io::Result<String> {
         if name.starts_with('.') || is_build_output {
             continue;
         }
+
         let is_code = name
             .rsplit_once('.')
             .is_some_and(|(_, extension)| SOURCE_EXTENSIONS.contains(&extension));

@@ -47,11 +47,13 @@ impl LockFormat {
                     .flat_map(|it| read_text(&directory.join(it))),
             );
         }
+
         let list = if self == LockFormat::Uv {
             "package"
         } else {
             "packages"
         };
+
         let packages = lock
             .get(list)
             .and_then(Value::as_array)

@@ -77,6 +77,7 @@ impl Cgroup {
         if let Some(processes) = limits.processes {
             write(&cgroup.pids.join("pids.max"), processes)?;
         }
+
         if let Some((directory, bytes)) = cgroup.memory.as_ref().zip(limits.memory) {
             // With swap, a task would thrash at its limit. The files are missing if the kernel
             // does not account for it.

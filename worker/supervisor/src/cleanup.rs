@@ -38,11 +38,13 @@ impl Supervisor {
         {
             return;
         }
+
         let killed_at = leader_exit.survivors_killed_at.unwrap_or(now);
         let survivors = self.survivors(slot);
         for survivor in &survivors {
             procfs::kill(survivor.pid);
         }
+
         // If the daemon does not read, the rest stays in the pipe.
         let drained = self.drain(slot, now);
         let timed_out = now >= killed_at + KILL_TIMEOUT_US;
@@ -82,6 +84,7 @@ impl Supervisor {
                 return false;
             }
         }
+
         if let Some(process) = self.process(slot) {
             process.kill_survivors(now);
         }
@@ -128,6 +131,7 @@ impl Supervisor {
         if let Some(guard) = process.guard.take() {
             guard.release();
         }
+
         // A status is missing only if another thread reaped the process, and none does.
         let exit = reap(&process.pidfd, process.fork.as_ref());
         let exit = exit.unwrap_or((ProcessExit::Signal(0), Usage::default()));
@@ -150,6 +154,7 @@ impl Supervisor {
         let Some(mut process) = task.process else {
             return;
         };
+
         let died_while_idle = process.cause() == ExitCause::Natural
             && process
                 .resident
@@ -171,6 +176,7 @@ impl Supervisor {
             };
             self.report_end_by(end, flush_by);
         }
+
         if self.tasks.is_empty() {
             self.sweep_orphans();
         }
@@ -186,6 +192,7 @@ impl Supervisor {
         let Some(task) = self.tasks.get_mut(slot) else {
             return Vec::new();
         };
+
         let fence = task.marked_fence();
         let Some(process) = &task.process else {
             return Vec::new();

@@ -50,12 +50,14 @@ impl Supervisor {
                 Err(Errno::INTR | Errno::CONNABORTED) => continue,
                 Err(_) => return,
             };
+
             if !is_trusted(&control) || self.shutting_down {
                 continue;
             }
             if !self.watch_control(&control) {
                 continue;
             }
+
             self.drop_control();
             self.control = Some(control);
             self.has_task_list = false;
@@ -76,6 +78,7 @@ impl Supervisor {
             self.outgoing.unblock();
             self.send_welcome();
         }
+
         let tasks = self.tasks.iter().filter(|task| !task.is_idle).map(|task| {
             let process = task.process.as_ref();
             let cause = process.map_or(ExitCause::Natural, |process| process.cause());
@@ -199,6 +202,7 @@ mod tests {
         drop(first);
         assert!(supervisor.on_disconnect(10));
         assert_eq!(supervisor.reconnect_deadline, Some(15));
+
         let _next = UnixStream::connect_addr(&address).unwrap();
         supervisor.accept();
         assert!(supervisor.control.is_some());

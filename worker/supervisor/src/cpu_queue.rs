@@ -179,6 +179,7 @@ mod tests {
         let mut cpu_queue = queue_with(&[1_000, 2_000, 1_000, 1_000]);
         assert_starts(&mut cpu_queue, &[0]);
         assert!(!cpu_queue.is_saturated(), "two rounds wait");
+
         cpu_queue.resize(1_000);
         assert!(cpu_queue.is_saturated(), "four rounds wait");
         cpu_queue.resize(2_000);
@@ -187,6 +188,7 @@ mod tests {
         assert!(!cpu_queue.remove_slot(1));
         assert_starts(&mut cpu_queue, &[2]);
         assert_eq!(cpu_queue.dequeue_all(), [3]);
+
         cpu_queue.release(1_000);
         assert_starts(&mut cpu_queue, &[]);
     }

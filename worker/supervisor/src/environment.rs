@@ -37,6 +37,7 @@ impl Environment {
                 .iter()
                 .any(|change| name_of(change.to_bytes()) == name)
         };
+
         let unchanged = self
             .entries()
             .iter()
@@ -97,6 +98,7 @@ impl Environments {
                 packed.push(entry);
             }
         }
+
         // Inherited names are already unique, and may be far more numerous.
         let inherited = base.iter().flat_map(|base| base.entries().iter());
         for entry in inherited.map(|entry| entry.to_bytes()) {
@@ -104,6 +106,7 @@ impl Environments {
                 packed.push(entry);
             }
         }
+
         let path = packed
             .view()
             .value_of("PATH")
@@ -135,6 +138,7 @@ mod tests {
         for entry in ["A=1", "B=2", "PATH=/x", "DAGMAR_SUPERVISOR=forged", "B=3"] {
             base.push(entry.as_bytes());
         }
+
         environments.define(1, None, base.view());
         let mut overrides = PackedStrings::new();
         overrides.push(b"A=4=5");

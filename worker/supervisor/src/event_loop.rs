@@ -153,6 +153,7 @@ impl Supervisor {
                 EventFlags::IN,
             )?;
         }
+
         Ok(Supervisor {
             control: Some(control),
             has_task_list: true,
@@ -232,11 +233,13 @@ impl Supervisor {
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(_) => return LoopExit::Disconnected,
             }
+
             let now = clock::boot_us();
             self.collect_spawned(now);
             for event in events.drain(..) {
                 self.handle_event(event, now);
             }
+
             self.read_pipes(now);
             self.fire_timers(now);
             // After all events, so that none of them meets a slot that was reused.
@@ -246,6 +249,7 @@ impl Supervisor {
                     return LoopExit::Disconnected;
                 }
             }
+
             self.dismiss_released(now);
             self.start_resident_tasks(now);
             self.stop_overdue(now);
@@ -254,12 +258,14 @@ impl Supervisor {
             if self.flush(now).is_err() && !self.on_disconnect(now) {
                 return LoopExit::Disconnected;
             }
+
             if self
                 .reconnect_deadline
                 .is_some_and(|at| now >= at || self.is_drained())
             {
                 return LoopExit::Disconnected;
             }
+
             if self.shutting_down && self.tasks.is_empty() && self.outgoing.is_empty() {
                 return LoopExit::Shutdown;
             }
@@ -277,6 +283,7 @@ impl Supervisor {
         if std::mem::replace(&mut self.polling.awaits_writable, blocked) == blocked {
             return Ok(());
         }
+
         let flags = if blocked {
             CONTROL_READ_FLAGS | EventFlags::OUT
         } else {
@@ -435,6 +442,7 @@ impl Supervisor {
         if task.stop_request.is_some() {
             return self.report_dequeued(slot);
         }
+
         let fence = task.fence;
         let SpawnError { stage, errno } = failure;
         self.tasks.remove(slot);
@@ -462,6 +470,7 @@ impl Supervisor {
         else {
             return;
         };
+
         if std::mem::replace(&mut process.watched, true) {
             return;
         }
@@ -476,6 +485,7 @@ impl Supervisor {
                 EventFlags::IN | EventFlags::ET,
             );
         }
+
         if let Some(resident) = &mut process.resident {
             let data = EventData::new_u64(token(slot, TaskFd::Socket));
             if epoll::add(
@@ -532,6 +542,7 @@ impl Supervisor {
             let Some((slot, fence, stream)) = self.polling.readable.pop_front() else {
                 return;
             };
+
             if self
                 .tasks
                 .get_mut(slot)
@@ -539,6 +550,7 @@ impl Supervisor {
             {
                 continue;
             }
+
             match self.read_pipe(slot, stream, PIPE_READ_BYTES_MAX, now) {
                 PipeState::More => self.polling.readable.push_back((slot, fence, stream)),
                 PipeState::Empty => self.unqueue_pipe(slot, stream),
@@ -571,6 +583,7 @@ impl Supervisor {
         let Some(Process { pipes, output, .. }) = &mut task.process else {
             return PipeState::Closed;
         };
+
         let mut send = |event: &Event<'_>| self.outgoing.push_lazily(event, flush_by);
         pipes[stream as usize].read(budget, &mut self.polling.buffer, |bytes| {
             // What a resident process writes between its tasks belongs in no log.

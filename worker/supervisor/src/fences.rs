@@ -19,6 +19,7 @@ impl FenceSet {
         if below.is_some_and(|(_, last)| fence <= last) {
             return false;
         }
+
         let last = fence
             .checked_add(1)
             .and_then(|next| self.0.remove(&next))

@@ -147,6 +147,7 @@ impl ForkServers {
         if servers.iter().any(|(other_key, _)| other_key == key) {
             return;
         }
+
         let running = servers
             .iter()
             .filter(|(_, state)| !matches!(state, ServerState::Cold(_)))
@@ -227,6 +228,7 @@ impl ForkServers {
                 } else {
                     0
                 };
+
                 let forks = self.forks.clone();
                 let fork = Fork {
                     pid,
@@ -239,6 +241,7 @@ impl ForkServers {
                     // The fork is never released, so it exits without running the task.
                     return Err(Errno::CHILD);
                 }
+
                 // A fork that cannot be moved is left to the watchdog.
                 let _ = cgroup.map(|cgroup| cgroup.add(pid));
                 send(&channel, &[1], SendFlags::NOSIGNAL).map(|_| fork)
@@ -325,6 +328,7 @@ impl ForkServer {
         let [_, stdout, stderr, lock @ ..] = files else {
             return Err(Errno::INVAL);
         };
+
         let mut passed = vec![*stdout, *stderr, child_end.as_fd()];
         passed.extend(lock);
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
@@ -336,6 +340,7 @@ impl ForkServer {
             &mut rights,
             SendFlags::NOSIGNAL,
         )?;
+
         // So that the death of the other side is noticed here.
         drop(child_end);
         send_strings(&channel, &self.fork_request(job, directory))?;
@@ -353,6 +358,7 @@ impl ForkServer {
             strings.extend_from_slice(text);
             strings.push(0);
         }
+
         strings.extend_from_slice(job.argv.view().bytes());
         let entries = job.environment.entries().iter();
         for entry in entries.filter(|entry| !self.variables.contains(*entry)) {
@@ -381,6 +387,7 @@ impl ForkServer {
         } else {
             ProcessExit::Signal(status)
         };
+
         // After a missing response, later ones would be misread.
         let usage = receive::<16>(&self.control).inspect_err(|_| self.kill());
         Ok((

@@ -50,6 +50,7 @@ impl Guard {
         ] {
             argv.push(word);
         }
+
         let pid = sys::spawn(
             attributes,
             &sys::SpawnArgs {
@@ -100,6 +101,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let (Some(mark), Some(fence)) = (mark, fence) else {
         return ExitCode::from(2);
     };
+
     let mut input = Vec::new();
     // Both the end of the stream and an error mean that the supervisor is gone.
     let _ = std::io::stdin().read_to_end(&mut input);
@@ -136,6 +138,7 @@ impl GuardedTrial {
             found_any = true;
             let _ = rustix::process::kill_process_group(group, Signal::KILL);
         }
+
         for root in procfs::all_pids() {
             let marks = procfs::marks_of(root);
             if marks.fence != Some(self.fence) || marks.supervisor.as_ref() != Some(&self.mark) {

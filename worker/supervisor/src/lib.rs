@@ -61,6 +61,7 @@ pub fn main() -> ExitCode {
     {
         return guard::main(arguments);
     }
+
     // Steps of the same user could read the secrets of others in our memory. Where that cannot be
     // forbidden, everything else works all the same.
     let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);

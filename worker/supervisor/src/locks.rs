@@ -97,6 +97,7 @@ fn try_take_slot(pool: &Path) -> Result<Option<OwnedFd>, Errno> {
     let Some(directory) = try_lock(rustix::fs::open(pool, flags, Mode::empty())?)? else {
         return Ok(None);
     };
+
     let mut slots = 0;
     let mut held = 0;
     let mut free = None;
@@ -107,12 +108,14 @@ fn try_take_slot(pool: &Path) -> Result<Option<OwnedFd>, Errno> {
         }
         slots += 1;
     }
+
     if pool_size(pool).is_some_and(|size| held >= size) {
         return Ok(None);
     }
     if free.is_some() {
         return Ok(free);
     }
+
     let file = open(&slot_file(pool, slots))?;
     // Under `sudo`, the file has to belong to the caller.
     let owner = rustix::fs::fstat(&directory)?;

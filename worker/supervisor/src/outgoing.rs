@@ -105,6 +105,7 @@ impl Outgoing {
                 Err(errno) => return Err(errno),
             }
         }
+
         self.retire();
         self.sent = 0;
         self.due = None;
@@ -121,6 +122,7 @@ impl Outgoing {
         } else {
             UNREAD_BYTES_MAX
         };
+
         while self.recent_bytes > max {
             let Some(mut oldest) = self.recent.pop_front() else {
                 return;

@@ -161,6 +161,7 @@ impl TaskOutput {
             self.assign_position(&mut header, bytes);
             return send(&Event::Output { header, bytes });
         }
+
         let chunk = Chunk {
             header,
             bytes: bytes.to_vec(),
@@ -194,6 +195,7 @@ impl TaskOutput {
                 }
             }
         }
+
         let mut omitted = self.omitted;
         for mut chunk in std::mem::take(&mut self.tail) {
             chunk.header.omitted = std::mem::take(&mut omitted[chunk.header.stream as usize]);
@@ -238,6 +240,7 @@ mod tests {
             };
             sent.push((head.stream, head.omitted, bytes.to_vec()));
         };
+
         for (stream, bytes) in chunks {
             output.push(stream, &bytes, &mut send);
         }
@@ -273,6 +276,7 @@ mod tests {
         let numbers: Vec<u32> = sent.iter().map(|(_, _, bytes)| number(bytes)).collect();
         assert!(numbers.is_sorted(), "both streams keep their order");
         assert_eq!((numbers[0], numbers.last().copied()), (0, Some(count - 1)));
+
         let errors = numbers.iter().filter(|number| **number % 50 == 1);
         assert!(errors.copied().eq((1..count).step_by(50)));
         let gaps: Vec<u64> = sent

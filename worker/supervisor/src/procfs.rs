@@ -101,6 +101,7 @@ pub fn marks_of(pid: u32) -> Marks {
     let Some(view) = PackedView::from_bytes(&bytes[..end]) else {
         return Marks::default();
     };
+
     let fence = view
         .value_of(RESIDENT_VARIABLE)
         .or_else(|| view.value_of(FENCE_VARIABLE));
@@ -273,20 +274,24 @@ mod tests {
         assert_eq!(info.parent, std::process::id());
         assert!(!info.zombie);
         assert_eq!(info.threads, 1);
+
         let start = stat(child.id()).map(|later| later.start_ticks);
         assert_eq!(start, Some(info.start_ticks), "its start does not change");
         assert!(descendants().contains(&child.id()));
         assert!(tree(std::process::id()).contains(&child.id()));
+
         let marks = Marks {
             supervisor: Some(b"here".to_vec()),
             fence: Some(42),
         };
+
         // The kernel shows the new environment a moment after the exec.
         let info = (0..1_000).any(|_| {
             std::thread::sleep(Duration::from_millis(1));
             marks_of(child.id()) == marks
         });
         assert!(info, "{:?}", marks_of(child.id()));
+
         kill(child.id());
         child.wait().unwrap();
         assert_eq!(stat(child.id()), None);

@@ -30,6 +30,7 @@ impl Supervisor {
                 Err(Errno::INTR) => continue,
                 Err(_) => return Err(()),
             }
+
             // Moved out, because requests borrow from the buffer while they change `self`.
             let mut frames = std::mem::take(&mut self.frames);
             let result = loop {
@@ -67,6 +68,7 @@ impl Supervisor {
                 self.outgoing.outlives_daemon = on_close != OnClose::Kill;
                 self.spawners.resize(cpu_millis);
                 self.release_all_pools(now);
+
                 // The first mark stays, because running processes carry it.
                 if self.environments.mark().is_empty() {
                     self.environments.set_mark(mark);
@@ -166,6 +168,7 @@ impl Supervisor {
             });
             return;
         };
+
         let environment = Arc::clone(environment);
         if !self.started_fences.insert(spawn.fence) {
             self.outgoing.push(&Event::Rejected {
@@ -174,6 +177,7 @@ impl Supervisor {
             });
             return;
         }
+
         let slot = self.tasks.insert(Task::new(spawn, masks, pool));
         let exit_wait_us = if pool.is_some() { 0 } else { EXIT_WAIT_US };
         let fence = spawn.fence;
@@ -245,6 +249,7 @@ impl Supervisor {
             }
             return;
         };
+
         match stop_request {
             StopRequest::Stop { grace_us } => {
                 process.stop(ExitCause::Stopped, now.saturating_add(grace_us));
@@ -262,6 +267,7 @@ impl Supervisor {
                 }
             }
         }
+
         if process.leader_exit().is_none() {
             let due = task.due();
             self.tasks.set_timer(slot, due);

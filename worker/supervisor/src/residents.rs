@@ -150,6 +150,7 @@ impl Resident {
         } else {
             job.argv.view()
         };
+
         let shared = |environment| -> PackedView<'_> {
             let is_same = Arc::ptr_eq(&self.environment, &job.environment);
             if is_same {
@@ -158,6 +159,7 @@ impl Resident {
                 Environment::entries(environment)
             }
         };
+
         let changes = changes(
             [shared(&self.environment), self.additions.view()],
             [shared(&job.environment), job.additions.view()],
@@ -169,6 +171,7 @@ impl Resident {
         for part in parts.iter() {
             self.unsent.extend_from_slice(part);
         }
+
         self.environment = job.environment;
         self.additions = job.additions;
         self.argv = job.argv;
@@ -204,6 +207,7 @@ fn changes(old: [PackedView<'_>; 2], new: [PackedView<'_>; 2]) -> PackedStrings 
             changes.push(entry);
         }
     }
+
     for name in old.into_keys() {
         changes.push(name);
     }
@@ -222,6 +226,7 @@ impl Supervisor {
             let Some(task) = self.tasks.get_mut(slot) else {
                 continue;
             };
+
             let due = task.due();
             if let Some(process) = &mut task.process {
                 process.lock.clone_from(&job.lock);
@@ -254,6 +259,7 @@ impl Supervisor {
         let Some(resident) = &process.resident else {
             return;
         };
+
         let Messages {
             has_loaded,
             exit_code,
@@ -263,12 +269,14 @@ impl Supervisor {
         if has_loaded {
             process.time_limit.end_loading(now);
         }
+
         let Some(code) = exit_code.filter(|_| !task.is_idle) else {
             if has_loaded && let Some(due) = task.due() {
                 self.tasks.set_timer(slot, Some(due));
             }
             return;
         };
+
         // Otherwise the next task would be blamed.
         if let Some(cause) = process.cgroup_breach() {
             process.kill_above_limit(cause);
@@ -277,6 +285,7 @@ impl Supervisor {
             // Its helpers got the signal, too. The task ends with the process.
             return task.resident_mut().into_iter().for_each(Resident::dismiss);
         }
+
         // All that the task wrote is in the pipes by now.
         for stream in [Stream::Stdout, Stream::Stderr] {
             self.read_pipe(slot, stream, DRAIN_BYTES_MAX, now);
@@ -286,17 +295,20 @@ impl Supervisor {
         let Some(task) = self.tasks.make_idle(slot) else {
             return;
         };
+
         let fence = task.fence;
         let cpu_millis = std::mem::take(&mut task.cpu_millis);
         let Some(process) = &mut task.process else {
             return;
         };
+
         process.lock = None;
         process
             .output
             .finish(|event| self.outgoing.push_lazily(event, flush_by));
         let exited = process.exited(fence, ProcessExit::Code(code), now);
         self.report_end_by(TaskEnd::Exited(exited), flush_by);
+
         // Before the CPUs are free, so that no task starts that has to wait for this process.
         self.dismiss_released(now);
         self.spawners.release(cpu_millis);
@@ -322,6 +334,7 @@ impl Supervisor {
                 self.outgoing.push(&Event::PoolReleased { pool });
                 continue;
             }
+
             // A task that waits for CPUs would have to start the process again.
             if tasks().any(|task| task.process.is_none()) {
                 continue;
@@ -375,6 +388,7 @@ mod tests {
             );
             (has_loaded, exit_code)
         };
+
         assert_eq!(receive(&[LOADED, 0]), (true, None));
         assert_eq!(receive(&[FINISHED, LOADED]), (false, Some(LOADED)));
         assert_eq!(receive(&[LOADED, 0, FINISHED, 0]), (true, Some(0)));

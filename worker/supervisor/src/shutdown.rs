@@ -43,6 +43,7 @@ pub fn kill_everything(supervisor: &mut Supervisor) {
             process.signal(Signal::KILL);
         }
     }
+
     supervisor.spawners.fork_servers().stop_all();
     loop {
         supervisor.collect_spawned(clock::boot_us());

@@ -117,6 +117,7 @@ impl SpawnContext {
                 errno: libc::ENOENT,
             });
         };
+
         let (stdout, stdout_end) = pipe().map_err(pipe_error)?;
         let (stderr, stderr_end) = pipe().map_err(pipe_error)?;
         self.file_limit.ensure_capacity(&stderr_end);
@@ -124,6 +125,7 @@ impl SpawnContext {
         let resident = job.resident.map(|it| Resident::new(job, it).map(Box::new));
         let resident = resident.transpose().map_err(pipe_error)?;
         files.extend(resident.as_ref().map(|resident| resident.peer()));
+
         // A resident process outlives its task, so only the supervisor holds the lock.
         files.extend(
             job.lock
@@ -132,6 +134,7 @@ impl SpawnContext {
                 .map(|lock| lock.as_fd()),
         );
         let guard = self.start_guard(job)?;
+
         // Without it the watchdog alone enforces the limits, as while systemd restarts the daemon.
         let cgroup = job.cgroup.as_ref();
         let cgroup = cgroup.and_then(|it| Cgroup::create(&it.parents, it.fence, job.limits).ok());
@@ -152,6 +155,7 @@ impl SpawnContext {
                 return Err(spawn_error(directory, errno));
             }
         };
+
         self.file_limit.restore_for(pid);
         let raw_pid = pid.as_raw_nonzero().get().unsigned_abs();
         if let Some(guard) = &guard {
@@ -160,6 +164,7 @@ impl SpawnContext {
         if job.limits.is_best_effort {
             procfs::mark_best_effort(raw_pid);
         }
+
         drop((stdout_end, stderr_end));
         match open_pidfd(pid) {
             Ok(pidfd) => {
@@ -262,6 +267,7 @@ impl SpawnContext {
                 None => sys::spawn(&self.attributes, &spawn),
             }
         };
+
         match start(&program, job.argv.view()) {
             // A script without a `#!` line is run by sh, as execvp does.
             Err(libc::ENOEXEC) => {
@@ -334,6 +340,7 @@ fn find_executable(argv0: &CStr, path: &[u8], directory: &CStr) -> Result<CStrin
     if name.contains(&b'/') {
         return Ok(argv0.to_owned());
     }
+
     let mut errno = libc::ENOENT;
     for entry in path.split(|byte| *byte == b':') {
         let mut candidate = Vec::with_capacity(64);
@@ -342,12 +349,14 @@ fn find_executable(argv0: &CStr, path: &[u8], directory: &CStr) -> Result<CStrin
             candidate.extend_from_slice(directory.to_bytes());
             candidate.push(b'/');
         }
+
         candidate.extend_from_slice(entry);
         candidate.push(b'/');
         candidate.extend_from_slice(name);
         let Ok(candidate) = CString::new(candidate) else {
             continue;
         };
+
         match rustix::fs::access(&candidate, Access::EXEC_OK) {
             Ok(()) if Path::new(OsStr::from_bytes(candidate.to_bytes())).is_file() => {
                 return Ok(candidate);

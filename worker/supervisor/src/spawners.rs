@@ -143,6 +143,7 @@ impl SpawnPool {
             self.push(job);
             return Ok(());
         }
+
         let mut queue = lock(&self.shared.queue);
         queue.last_waiter_id += 1;
         let waiter_id = queue.last_waiter_id;
@@ -257,6 +258,7 @@ impl Shared {
                 queue.idle -= 1;
                 continue;
             };
+
             queue.in_flight += 1;
             // If no thread is idle, waiting here would delay the next job.
             let exit_wait_us = if queue.idle > 0 { job.exit_wait_us } else { 0 };
@@ -277,6 +279,7 @@ impl Shared {
                 .iter()
                 .any(|(id, _)| *id == waiter_id)
         };
+
         let Some(acquired) = wanted.acquire(is_wanted).transpose() else {
             return;
         };
@@ -288,6 +291,7 @@ impl Shared {
         else {
             return;
         };
+
         let (_, mut job) = queue.lock_waiters.swap_remove(index);
         match acquired {
             Ok(file) => {
@@ -304,6 +308,7 @@ impl Shared {
                 });
             }
         }
+
         // The loop may sleep without a timeout, since nothing else has woken it.
         self.wake_loop();
     }
@@ -350,6 +355,7 @@ impl Shared {
         for (pipe, early_output) in spawned.pipes.iter().zip(&mut spawned.early_output) {
             closed &= read_to_end(pipe, early_output, scratch);
         }
+
         // Processes that it left behind were reparented, so they are in the list of orphans.
         let is_complete = closed && self.orphans.is_empty();
         let exit = if is_complete {
@@ -357,6 +363,7 @@ impl Shared {
         } else {
             None
         };
+
         match exit {
             Some(exit) => JobOutcome::Exited {
                 spawned,
@@ -377,10 +384,12 @@ impl Shared {
         if !is_running {
             queue.cpu_queue.release(job.cpu_millis);
         }
+
         queue.finished.push(FinishedJob {
             slot: job.slot,
             outcome,
         });
+
         // Otherwise the loop's timer fires before a CPU becomes idle.
         if job.resident.is_some() || !is_running && !queue.cpu_queue.is_saturated() {
             self.wake_loop();

@@ -75,6 +75,7 @@ pub fn spawn(attributes: &Attributes, spawn: &SpawnArgs<'_>) -> Result<Pid, i32>
     for (target_fd, file) in spawn.files.iter().enumerate() {
         actions.duplicate(*file, target_fd as c_int)?;
     }
+
     actions.change_directory(spawn.directory)?;
     let mut pid: pid_t = 0;
     // SAFETY: both lists end in a null pointer, and what they point into outlives the call, for
@@ -133,6 +134,7 @@ pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pi
             libc::_exit(127)
         }
     };
+
     // SAFETY: the child only makes system calls: it neither allocates nor takes a lock.
     let pid = unsafe {
         match cgroup
@@ -148,6 +150,7 @@ pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pi
     let Some(pid) = Pid::from_raw(pid.max(0)) else {
         return Err(last_errno());
     };
+
     drop(errors_end);
     let mut errno = [0; 4];
     if rustix::io::retry_on_intr(|| rustix::io::read(&errors, &mut errno)) != Ok(errno.len()) {
@@ -189,6 +192,7 @@ unsafe fn fork_into(cgroup: &OwnedFd) -> Option<pid_t> {
     arguments[0] = CLONE_INTO_CGROUP;
     arguments[4] = libc::SIGCHLD as u64;
     arguments[10] = cgroup.as_raw_fd() as u64;
+
     // SAFETY: the kernel reads no more than the given size.
     let pid = unsafe {
         libc::syscall(
@@ -254,6 +258,7 @@ pub fn reap(pidfd: &OwnedFd) -> Option<(ProcessExit, Usage)> {
         libc::CLD_KILLED | libc::CLD_DUMPED => ProcessExit::Signal(status),
         _ => return None,
     };
+
     let micros = |time: libc::timeval| time.tv_sec as u64 * 1_000_000 + time.tv_usec as u64;
     let cpu_us = micros(usage.ru_utime) + micros(usage.ru_stime);
     Some((

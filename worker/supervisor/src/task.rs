@@ -190,6 +190,7 @@ impl Task {
         if process.leader_exit.is_some() {
             return;
         }
+
         if process.kill_at.is_some_and(|at| at <= now) {
             process.kill_at = None;
             process.signal(Signal::KILL);

@@ -26,6 +26,7 @@ impl TaskTable {
                 (self.slots.len() - 1) as u32
             }
         };
+
         self.slots[slot as usize] = Some(task);
         self.by_fence.insert(fence, slot);
         if exclusive {

@@ -66,6 +66,7 @@ impl Meter {
         {
             return Some(ExitCause::ProcessLimit);
         }
+
         let limit = self.memory_limit(limits)?;
         let is_above = sample.memory > limit;
         // Between vfork and exec a process has its parent's memory, which then counts twice.
@@ -125,6 +126,7 @@ impl Watchdog {
                 let _ = rustix::io::write(&*waker, &1_u64.to_ne_bytes());
             }
         };
+
         std::thread::Builder::new()
             .name("watchdog".into())
             .stack_size(128 << 10)
@@ -152,6 +154,7 @@ impl Supervisor {
                 self.apply_sample(target, sample);
             }
         }
+
         if self.tasks.is_empty() || self.watchdog.next_round.is_none_or(|at| now < at) {
             return;
         }
@@ -165,9 +168,11 @@ impl Supervisor {
             self.watchdog.next_round = Some(now + SAMPLE_INTERVAL_US);
             return;
         }
+
         let orphans = self.orphan_roots();
         let mark = self.environments.mark().to_vec();
         self.watchdog.next_round = None;
+
         // The thread ends only with this process.
         let _ = self.watchdog.rounds.send(Round {
             targets,
@@ -220,6 +225,7 @@ impl Round {
                 .filter(|_| marks.supervisor.as_ref() == Some(&self.mark));
             Some((pid, procfs::stat(pid)?.group, fence))
         };
+
         let orphans: Vec<_> = self.orphans.iter().copied().filter_map(owner_of).collect();
         let samples = self.targets.into_iter().map(|target| {
             let own = orphans.iter().filter(|(_, group, fence)| {
@@ -253,6 +259,7 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
             // It may have been forked before its parent was marked.
             procfs::mark_best_effort(pid);
         }
+
         let status = read(pid, "status");
         let size = unreclaimable_in(&status);
         sizes.push((pid, size));
@@ -260,6 +267,7 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
         sample.usage.peak_memory = sample.usage.peak_memory.max(bytes_in(&status, "VmHWM:"));
         sample.largest_memory = sample.largest_memory.max(size);
         sample.threads += u64::from(stat.threads);
+
         // A fork bomb grows faster than it can be read.
         if limits
             .processes
@@ -267,12 +275,14 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
         {
             return sample;
         }
+
         pids.extend(
             procfs::children(pid)
                 .into_iter()
                 .filter(|child| seen.insert(*child)),
         );
     }
+
     // The truth lies between the largest process and the sum of all. Finding it means walking
     // their page tables, which is done only if it can change the peak or the verdict.
     let largest = sample.largest_memory;
@@ -359,6 +369,7 @@ mod tests {
         ] {
             assert_eq!(meter.judge(&sample, LIMITS), None);
         }
+
         assert_eq!(
             meter.judge(&holding(120, 60), LIMITS),
             Some(ExitCause::MemoryLimit)
@@ -408,6 +419,7 @@ mod tests {
                 peak_memory: 9
             }
         );
+
         meter.observe(Usage {
             cpu_us: 35,
             peak_memory: 8,

@@ -93,6 +93,7 @@ impl Daemon {
         for argument in ["/bin/sh", "-c", text].iter() {
             assert!(argv.push(argument.as_bytes()));
         }
+
         directory.push(fixture.root.as_os_str().as_encoded_bytes());
         self.send(&[
             Request::DefineEnvironment {
@@ -272,6 +273,7 @@ pub fn daemon(arguments: &[String]) -> ExitCode {
                 .starts_with("started ")
         );
     }
+
     std::fs::File::create(fixture.file("up"))
         .unwrap()
         .flush()
@@ -302,14 +304,17 @@ pub fn a_new_daemon_adopts_the_tasks_of_a_killed_one() {
             .is_some_and(|started| procfs::stat(started.pid).is_some_and(|stat| !stat.zombie))
     }));
     assert_eq!(first.expect_event("2 Code(7) Natural"), ["2 output went"]);
+
     first.spawn(&fixture, 3, false, "touch twice");
     first.expect_event("3 refused true");
     drop(first);
+
     // The exit was not acknowledged, so the next daemon gets it again, once. The output comes again
     // too, for the first daemon may not have stored it.
     let second = Daemon::adopt(&fixture);
     assert_eq!(second.listed_fences(), [1, 3]);
     assert_eq!(second.expect_event("2 Code(7) Natural"), ["2 output went"]);
+
     second.send(&[
         Request::Acknowledge { fence: 2 },
         Request::Kill { fence: 1 },
@@ -319,6 +324,7 @@ pub fn a_new_daemon_adopts_the_tasks_of_a_killed_one() {
     let third = Daemon::adopt(&fixture);
     assert_eq!(third.listed_fences(), [3]);
     assert_eq!(third.expect_event("1 Signal(9) Killed"), ["2 output went"]);
+
     third.supervisor.shut_down(Duration::from_secs(20));
     third.expect_event("3 Signal(15) Shutdown");
     assert_eq!(fixture.process_count(3), 0);
@@ -332,6 +338,7 @@ pub fn a_second_daemon_takes_over_from_the_first() {
     first.expect_event("started 1");
     let second = Daemon::adopt(&fixture);
     assert_eq!(second.listed_fences(), [1]);
+
     first.expect_event("detached");
     // The old daemon's requests are ignored.
     let mut batch = RequestBatch::default();
@@ -366,11 +373,13 @@ pub fn a_partial_request_is_discarded_on_disconnect() {
     second
         .write_all(&batch.bytes()[..complete_length + 5])
         .unwrap();
+
     // The response shows that all of it was read.
     assert!(second.read(&mut [0; 1]).unwrap() > 0);
     drop(second);
     let third = Daemon::adopt(&fixture);
     assert_eq!(third.listed_fences(), [1]);
+
     third.supervisor.shut_down(Duration::from_secs(20));
     third.expect_event("1 Signal(15) Shutdown");
 }
@@ -400,6 +409,7 @@ pub fn an_exclusive_task_runs_only_before_its_deadline() {
     daemon.send(&[Request::Deadline {
         at_us: clock::boot_us() + 60 * SECOND_US,
     }]);
+
     // An earlier deadline is ignored.
     daemon.send(&[Request::Deadline { at_us: 1 }]);
     daemon.spawn(
@@ -413,6 +423,7 @@ pub fn an_exclusive_task_runs_only_before_its_deadline() {
     drop(daemon);
     let up = fixture.file("up");
     eventually("it is up", || up.exists());
+
     // The first daemon acknowledged nothing, and its deadline still holds.
     let shared = SupervisorFixture {
         root: fixture.root.clone(),
@@ -423,6 +434,7 @@ pub fn an_exclusive_task_runs_only_before_its_deadline() {
     let next = Daemon::adopt(&shared);
     assert_eq!(next.listed_fences(), [3, 4]);
     assert!(!shared.file("began").exists());
+
     drop(next);
     assert!(shared.process_count(3) > 0, "its deadline lies ahead");
     let short = SupervisorFixture::new(TIMEOUT);
@@ -445,6 +457,7 @@ pub fn an_exclusive_task_runs_only_before_its_deadline() {
     let mut next = Daemon::adopt(&short);
     next.tasks.retain(|task| task.fence != 3);
     assert_eq!(next.listed_fences(), [4], "other tasks keep running");
+
     next.expect_event("3 Signal(9) Deadline");
     next.supervisor.shut_down(Duration::from_secs(1));
 }
@@ -459,6 +472,7 @@ pub fn queued_tasks_are_listed_too() {
         first.spawn(&fixture, fence, false, "exec sleep 1000");
         first.expect_event(&format!("started {fence}"));
     }
+
     first.spawn(&fixture, 5, true, "touch began");
     first.spawn(&fixture, 6, false, "exec sleep 1000");
     // The refusal shows that the requests before it were read.
@@ -467,6 +481,7 @@ pub fn queued_tasks_are_listed_too() {
     drop(first);
     let second = Daemon::adopt(&fixture);
     assert_eq!(second.listed_fences(), [1, 2, 3, 4, 5, 6]);
+
     let is_queued = |task: &&ListedTask| task.started.is_none();
     let waiting: Vec<u64> = second
         .tasks
@@ -478,6 +493,7 @@ pub fn queued_tasks_are_listed_too() {
         waiting.contains(&5) && waiting.contains(&6) && waiting.len() == 2,
         "{waiting:?}"
     );
+
     eventually("its deadline has passed", || clock::boot_us() > deadline);
     second.send(&[Request::Stop {
         fence: 1,
@@ -498,6 +514,7 @@ pub fn an_exclusive_trial_is_returned_at_its_deadline() {
     let mut fixture = Fixture::with(|config| config.on_disconnect = fixture.on_disconnect());
     fixture.run(&[exclusive(script(1, "touch began"))]);
     assert!(!fixture.returned(1), "there is no deadline yet");
+
     let until = |seconds| BootTime(clock::boot_us() + seconds * SECOND_US);
     fixture.executor().set_deadline(until(5));
     fixture.run(&[
@@ -509,6 +526,7 @@ pub fn an_exclusive_trial_is_returned_at_its_deadline() {
     assert!(fixture.returned(2));
     assert_eq!(fixture.live_pids().len(), 1);
     assert!(!fixture.file("began").exists());
+
     fixture.executor().shut_down();
     assert!(fixture.returned(3));
 }
@@ -531,6 +549,7 @@ pub fn the_guard_kills_an_exclusive_task_if_daemon_and_supervisor_die() {
     let daemon = fixture.spawn_daemon();
     let supervisor = supervisor_in(procfs::tree(daemon.id()));
     eventually("the tree has grown", || fixture.process_count(1) >= 3);
+
     // Stopped first, so that the supervisor cannot kill its tasks.
     signal(supervisor, Signal::STOP);
     kill_daemon(daemon);

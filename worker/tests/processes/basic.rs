@@ -21,11 +21,13 @@ pub fn commands_are_run() {
         fixture.outcome(2).status,
         TrialStatus::Failed(ExitReason::Code(1))
     );
+
     let outcome = fixture.script(
         3,
         "echo out; echo err >&2; read x || echo no stdin; pwd; exit 7",
     );
     assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::Code(7)));
+
     let project_dir = fixture.root.join("here").canonicalize().unwrap();
     let project_dir = project_dir.display();
     assert_eq!(
@@ -39,6 +41,7 @@ pub fn commands_are_run() {
         &*outcome.last_lines,
         format!("out\nno stdin\n{project_dir}\nerr")
     );
+
     let outcome = fixture.script(4, "kill -SEGV $$");
     assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::Signal(11)));
     assert_eq!(outcome.log, None);
@@ -107,6 +110,7 @@ pub fn outputs_come_from_their_file() {
            printf 'lines<<END\na\nb\nEND\nx=2' >> "$DAGMAR_OUTPUT""#,
     );
     assert_eq!(outcome.status, TrialStatus::Succeeded);
+
     let outputs: Vec<_> = outcome
         .outputs
         .iter()
@@ -120,11 +124,13 @@ pub fn outputs_come_from_their_file() {
             ("x", "2")
         ]
     );
+
     let failed = fixture.script(2, r#"echo x=1 > "$DAGMAR_OUTPUT"; exit 1"#);
     assert_eq!(
         (failed.status, failed.outputs),
         (TrialStatus::Failed(ExitReason::Code(1)), vec![])
     );
+
     let remaining = std::fs::read_dir(fixture.root.join("tasks/1/outputs"))
         .unwrap()
         .count();
@@ -188,6 +194,7 @@ pub fn a_failed_start_reports_its_reason() {
             outcome.last_lines
         );
     }
+
     use std::os::unix::fs::PermissionsExt;
     let executable = std::fs::Permissions::from_mode(0o755);
     std::fs::set_permissions(fixture.file("plain"), executable).unwrap();
@@ -198,6 +205,7 @@ pub fn a_failed_start_reports_its_reason() {
         "hello\n",
         "sh runs a script without a shebang"
     );
+
     let mut fixture = Fixture::with(|config| config.directory = "/no/such/place".into());
     let outcome = fixture.script(1, "true");
     assert_eq!(
@@ -343,6 +351,7 @@ pub fn the_file_limit_is_raised_only_for_the_supervisor() {
     for fence in (1..=40) {
         fixture.wait_until_started(fence);
     }
+
     setrlimit(Resource::Nofile, original).unwrap();
     std::fs::write(fixture.file("gate"), "").unwrap();
     for fence in 1..=40 {

@@ -45,6 +45,7 @@ fn check(text: &str, expected: Result<&[(&str, &str)], &str>) {
     let parameters = scope(&PARAMETERS);
     let (prepared, has_preamble) = exported_variables::with_preamble(text, &[]);
     assert!(has_preamble, "{text}");
+
     for shell in ["/bin/dash", "/bin/bash"]
         .into_iter()
         .filter(|shell| Path::new(shell).exists())
@@ -60,6 +61,7 @@ fn check(text: &str, expected: Result<&[(&str, &str)], &str>) {
                 streams.map(|bytes| String::from_utf8_lossy(bytes).into_owned()),
             )
         };
+
         assert_eq!(observed(&instrumented), observed(&plain), "{shell}: {text}");
         let values = outputs::collect(
             &dir.join("it's output"),
@@ -161,6 +163,7 @@ pub fn exports_are_collected_however_a_script_exits() {
     );
     check("set -x; export MAGNUS_PRM_x=2\necho traced", x);
     check("alias export=false; MAGNUS_PRM_x=2", x);
+
     // After `exec` there is no shell left to run the trap.
     check(
         "export MAGNUS_PRM_x=2\nexec echo $# \"$0\" \"$@\" $MAGNUS_PRM_x",
@@ -179,6 +182,7 @@ pub fn exports_are_collected_alongside_the_traps_of_a_script() {
             );
         }
     }
+
     check(
         "cd /; trap 'echo bye' EXIT; export MAGNUS_PRM_x=2; exit 0",
         x,
@@ -274,6 +278,7 @@ pub fn a_script_runs_even_if_its_exports_cannot_be_written() {
             ("z", "1", OutputSource::File)
         ]
     );
+
     // As on a full disk: nothing can be written to files, and the script does not notice.
     let full = "trap '' XFSZ\nulimit -f 0\nexport MAGNUS_PRM_x=2";
     let outcome = fixture.script(4, full);
@@ -281,6 +286,7 @@ pub fn a_script_runs_even_if_its_exports_cannot_be_written() {
         outcome.status,
         TrialStatus::Failed(ExitReason::InvalidOutput)
     );
+
     let message = "exported variables: write failed; the disk may be full";
     assert_eq!(&*outcome.last_lines, message);
     let outcome = fixture.script(5, "export MAGNUS_PRM_x=2; exec true");
@@ -288,11 +294,13 @@ pub fn a_script_runs_even_if_its_exports_cannot_be_written() {
         (outcome.status, outcome.outputs),
         (TrialStatus::Succeeded, vec![])
     );
+
     let outcome = fixture.script(2, "export MAGNUS_PRM_x=2; exit 3");
     assert_eq!(
         (outcome.status, outcome.outputs),
         (TrialStatus::Failed(ExitReason::Code(3)), vec![])
     );
+
     let outcome = fixture.script(3, "export MAGNUS_PRM_x=$(printf '\\377')");
     assert_eq!(
         outcome.status,
@@ -303,6 +311,7 @@ pub fn a_script_runs_even_if_its_exports_cannot_be_written() {
         "{}",
         outcome.last_lines
     );
+
     let remaining = std::fs::read_dir(fixture.root.join("tasks/1/outputs"))
         .unwrap()
         .count();

@@ -40,6 +40,7 @@ pub fn victim(arguments: &[String]) -> ExitCode {
     }) else {
         return ExitCode::FAILURE;
     };
+
     let mut fence = 0;
     let mut run = |text: &str| {
         fence += 1;
@@ -48,6 +49,7 @@ pub fn victim(arguments: &[String]) -> ExitCode {
     for _ in (0..3) {
         run(ESCAPING_TREE);
     }
+
     // Some of these run, the others are queued at the supervisor.
     for _ in (0..12) {
         run("true");
@@ -135,6 +137,7 @@ pub fn a_killed_supervisor_leaves_no_process() {
     for fence in (1..=4) {
         fixture.wait_until_started(fence);
     }
+
     eventually("the unmarked processes run", || {
         leader.is_running() && daemon.is_running()
     });
@@ -146,12 +149,14 @@ pub fn a_killed_supervisor_leaves_no_process() {
         !daemon.is_running(),
         "known because this process inherited it"
     );
+
     fixture.wait(|report| matches!(report, TrialReport::SupervisorLost { .. }).then_some(()));
     assert_eq!(
         fixture.live_pids(),
         [0_u32; 0],
         "all are gone before the report"
     );
+
     fixture.run(&[script(5, "true")]);
     assert!(!fixture.returned(5));
 }
@@ -191,17 +196,20 @@ pub fn a_sweep_kills_the_orphans_of_a_dead_worker_and_supervisor() {
     let mut victim = Victim::start("both");
     victim.wait_for_trees();
     let supervisor = supervisor_in(procfs::tree(victim.child.id()));
+
     // Stopped first, so that the supervisor cannot kill its tasks.
     signal(supervisor, Signal::STOP);
     victim.child.kill().unwrap();
     victim.child.wait().unwrap();
     procfs::kill(supervisor);
     assert!(!live_pids(&victim.sign).is_empty());
+
     let sweep = || {
         Leftovers::read(&victim.root.path().join(trial_records::FILE))
             .unwrap()
             .sweep()
     };
+
     assert!(sweep() >= 15);
     assert!(live_pids(&victim.sign).is_empty());
     assert_eq!(sweep(), 0);
@@ -215,6 +223,7 @@ pub fn a_shutdown_returns_running_trials() {
     )]);
     fixture.run(&[script(2, "exit 5")]);
     assert!(matches!(fixture.outcome(2).status, TrialStatus::Failed(_)));
+
     let up = fixture.file("up");
     eventually("it is up", || up.exists());
     fixture.executor().shut_down();
@@ -224,6 +233,7 @@ pub fn a_shutdown_returns_running_trials() {
         "bye\n"
     );
     assert_eq!(fixture.live_pids(), [0_u32; 0]);
+
     fixture.executor().cancel(&[Fence(1)]);
     fixture.run(&[script(3, "true")]);
     assert!(!fixture.returned(3));

@@ -43,6 +43,7 @@ fn main() -> ExitCode {
         Some(killed::VICTIM) => return killed::victim(&arguments[1..]),
         _ => {}
     }
+
     let concurrent = trials![read:
         basic::commands_are_run,
         basic::a_script_stops_at_its_first_failing_line,

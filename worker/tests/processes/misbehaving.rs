@@ -27,6 +27,7 @@ pub fn a_task_that_ignores_term_is_killed() {
         fixture.outcome(2).status,
         TrialStatus::Failed(ExitReason::TimeLimit)
     );
+
     // A stopped process handles TERM only after CONT; a killed trial has no outcome.
     fixture.run(&[script(3, "kill -STOP $$"), script(4, "sleep 1000")]);
     fixture.wait_until_started(3);
@@ -69,9 +70,11 @@ pub fn no_process_outlives_its_trial() {
             "{text}: the neighbour is unaffected"
         );
     }
+
     fixture.executor().kill(&[Fence(1)]);
     assert!(fixture.returned(1));
     assert_eq!(fixture.live_pids(), [0_u32; 0]);
+
     // A process without marks cannot be attributed to a trial; it is killed with the last one.
     let unmarked = UnmarkedSleep::new(3);
     fixture.script(6, &format!("env -i setsid {unmarked} & sleep 0.05"));
@@ -86,6 +89,7 @@ pub fn an_exit_is_reported_after_the_last_process_is_gone() {
                  until [ -e full ]; do sleep 0.01; done";
     let outcome = fixture.script(1, large);
     assert_eq!(outcome.status, TrialStatus::Succeeded);
+
     let pid = std::fs::read_to_string(fixture.file("large"))
         .unwrap()
         .trim()
@@ -141,6 +145,7 @@ pub fn long_output_keeps_its_head_and_tail() {
     assert!(((14 << 20)..(16 << 20)).contains(&dropped), "{dropped}");
     assert!(stdout.starts_with("first\n\0") && stdout.ends_with("\0\nlast\n"));
     assert_eq!((&*stderr, &*outcome.last_lines), ("err\n", "last"));
+
     let outcome = fixture.outcome(2);
     let [stdout, _] = fixture.log(&outcome);
     let lines: String = (0..100_000).map(|number| format!("{number}\n")).collect();

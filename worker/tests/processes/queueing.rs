@@ -35,6 +35,7 @@ pub fn queued_trials_start_in_order() {
         outcomes.is_sorted_by_key(|outcome| outcome.started_at),
         "{outcomes:?}"
     );
+
     let expected: String = (1..=20).map(|fence| format!("{fence}\n")).collect();
     assert_eq!(
         std::fs::read_to_string(fixture.file("ran")).unwrap(),
@@ -54,6 +55,7 @@ pub fn a_queued_trial_can_be_cancelled_and_uses_no_time_limit() {
     fixture.executor().cancel(&[Fence(2)]);
     fixture.executor().kill(&[Fence(3)]);
     assert!(!fixture.returned(2) && !fixture.returned(3));
+
     // Longer than the time limit of the queued trial, which does not count yet.
     std::thread::sleep(Duration::from_millis(700));
     fixture.executor().cancel(&[Fence(1)]);

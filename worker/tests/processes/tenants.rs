@@ -68,6 +68,7 @@ impl TenantSource for Source {
             self.block_if_armed();
             rights = self.stuck_rights.clone();
         }
+
         let root = self.directory(tenant);
         fs::create_dir_all(root.join("here")).unwrap();
         let mut config = fixture::config(&root, &self.marker(tenant));
@@ -116,6 +117,7 @@ impl Worker {
                 own_source.block_if_armed();
             }
         };
+
         let tenants = DaemonTenants {
             unconfined: source.prepare(&TenantId::Unconfined).unwrap(),
             source: source.clone(),

@@ -27,6 +27,7 @@ pub fn install() -> io::Result<()> {
         len: instructions.len() as u16,
         filter: instructions.as_mut_ptr(),
     };
+
     // Kernels before 5.16 would otherwise slow the process with speculation mitigations.
     let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     let install = || {
@@ -40,6 +41,7 @@ pub fn install() -> io::Result<()> {
             )
         }
     };
+
     // Only a privileged process can keep setuid programs working.
     if install() != 0 {
         rustix::thread::set_no_new_privs(true)?;

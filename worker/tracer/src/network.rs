@@ -113,6 +113,7 @@ impl Network {
                     .and_then(|it| it.parse().ok())
                     .is_some_and(|it| self.bound.contains(&it))
         };
+
         let has_own_socket = |table: &str| {
             fs::read_to_string(thread.proc_path(table))
                 .is_ok_and(|it| it.lines().any(is_own_socket))

@@ -105,6 +105,7 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
             accesses.insert(path, access);
         }
     }
+
     let mut observer = Observer {
         layout,
         accesses: &accesses,
@@ -120,6 +121,7 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
             Err(_) => observer.doubt(Doubt::ChangedWhileRunning, path),
         }
     }
+
     let mut observed = observer.observed;
     observed.inputs.sort();
     observed.writes.sort_by(|a, b| a.path.cmp(&b.path));
@@ -155,9 +157,11 @@ impl Layout {
                     .iter()
                     .any(|it| name.as_bytes().starts_with(it.as_bytes()))
         };
+
         let is_state = self.state.as_ref().is_some_and(|state| {
             path.starts_with(state) && !(inside.is_some() && self.project.starts_with(state))
         });
+
         // The directories above the step's own differ between attempts, and always exist.
         let is_above = |own: &PathBuf| own.starts_with(path);
         let is_implied = || {
@@ -229,6 +233,7 @@ impl<'a> Observer<'a> {
         if is_covered {
             return;
         }
+
         if current.is(&access.before) {
             self.input(path, Observation::State(current.state));
         } else {
@@ -259,6 +264,7 @@ impl<'a> Observer<'a> {
                 for old in old.iter() {
                     self.input(path, Observation::State(old.clone()));
                 }
+
                 if old.as_ref() == Some(&current.state) {
                     return;
                 }
@@ -289,6 +295,7 @@ impl<'a> Observer<'a> {
             }
             _ => {}
         }
+
         if let FileState::Link(target) = &current.state
             && self
                 .layout
@@ -298,6 +305,7 @@ impl<'a> Observer<'a> {
         {
             self.doubt(Doubt::UnrestorableWrite, path);
         }
+
         let mode = current
             .metadata
             .map_or(0, |metadata| metadata.mode() & 0o777) as u16;
@@ -312,6 +320,7 @@ impl<'a> Observer<'a> {
         let directory = path.as_path();
         let is_directory = current.state == FileState::Directory;
         let is_new = access.before == Found::Absent && access.is_replaced;
+
         // Had this directory existed, the step might have emptied it.
         let is_fresh = is_new
             && is_directory
@@ -327,6 +336,7 @@ impl<'a> Observer<'a> {
             None if is_fresh => (Default::default(), &[][..]),
             None => return,
         };
+
         let now = list_directory(directory).unwrap_or_default();
         let is_recreated = self.is_recreated(directory);
         let may_be_absent = access.is_replaced || is_recreated;
@@ -352,6 +362,7 @@ impl<'a> Observer<'a> {
                 }
             }
         }
+
         // Without a listing the step has not seen what others have added meanwhile.
         if is_changed && access.listing.is_some() {
             self.doubt(Doubt::ChangedWhileRunning, path);

@@ -77,6 +77,7 @@ impl Paths {
                     }
                     Component::CurDir | Component::Prefix(_) => continue,
                 };
+
                 let is_self =
                     resolved == Path::new("/proc") && (name == "self" || name == "thread-self");
                 resolved.push(if is_self {
@@ -88,6 +89,7 @@ impl Paths {
                 if is_last && !follow {
                     break;
                 }
+
                 let target = if is_virtual(&resolved) {
                     match fs::read_link(&resolved) {
                         Ok(target) if resolved.starts_with("/proc") => real_target(target)?,
@@ -105,6 +107,7 @@ impl Paths {
                         _ => return self.fail_below(resolved, components.as_path()),
                     }
                 };
+
                 links += 1;
                 if links > LINKS_MAX {
                     return None;
@@ -201,6 +204,7 @@ impl Paths {
         if mode == libc::O_RDONLY && !has(libc::O_CREAT | libc::O_TRUNC) {
             return self.see(path, Seen::Content);
         }
+
         match self.found(path) {
             Found::Absent if !has(libc::O_CREAT) => self.see(path, Seen::Metadata),
             // Had the file existed, the call would have failed.
@@ -418,6 +422,7 @@ fn inherit(access: &Access, now: Found, is_still_open: impl FnOnce() -> bool) ->
         } else {
             access.before.clone()
         };
+
         Access {
             seen,
             module,

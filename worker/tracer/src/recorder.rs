@@ -116,6 +116,7 @@ impl Recorder {
         if !self.has_seen_call {
             self.note_gap("this system does not allow seccomp filters".to_owned());
         }
+
         let accesses = self.paths.accesses();
         let connections = self.network.connections();
         // The step's result is still valid. Without a report it is only not cached.
@@ -150,6 +151,7 @@ impl Recorder {
         if !matches!(call, Call::LookUp(_) | Call::Remove(_)) {
             self.paths.end_probe(thread);
         }
+
         let socket = arguments[0] as c_int;
         match call {
             Call::Open(path, flags) => {
@@ -351,6 +353,7 @@ impl Recorder {
         let Some(path) = self.resolve_socket(thread, path)? else {
             return Ok(());
         };
+
         if self.paths.found(&path) != Found::Special {
             self.paths.see(&path, Seen::Metadata);
         } else if !self.paths.access(&path).is_owned()

@@ -88,6 +88,7 @@ impl Tracee {
             );
             let call = registers.orig_rax as i64;
             let result = registers.rax as i64;
+
             // An interrupted `close` has released its descriptor.
             if read.is_ok()
                 && call >= 0
@@ -131,6 +132,7 @@ impl Tracee {
             iov_base: address as *mut _,
             iov_len: buffer.len(),
         };
+
         // SAFETY: only `local` is written, which is `buffer`.
         match unsafe { libc::process_vm_readv(self.0, &local, 1, &remote, 1, 0) } {
             ..0 => match io::Error::last_os_error() {

@@ -48,6 +48,7 @@ pub fn run(report: PathBuf, program: &OsStr, arguments: &[OsString]) -> io::Resu
         }
         pid => Tracee(pid),
     };
+
     GROUP_SIGNALS
         .into_iter()
         .chain([libc::SIGALRM])
@@ -57,6 +58,7 @@ pub fn run(report: PathBuf, program: &OsStr, arguments: &[OsString]) -> io::Resu
         Ok(()) => notify.write_all(&[1])?,
         Err(error) => recorder.note_gap(format!("ptrace is not available: {error}")),
     }
+
     drop(notify);
     let status = follow(child, &mut recorder)?;
     recorder.write_report();
@@ -99,6 +101,7 @@ fn follow(first: Tracee, recorder: &mut Recorder) -> io::Result<ExitStatus> {
         {
             return Ok(status);
         }
+
         let mut status = 0;
         // SAFETY: `status` is a valid place for the result.
         let thread = Tracee(unsafe { libc::waitpid(-1, &mut status, libc::__WALL) });

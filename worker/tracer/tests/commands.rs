@@ -335,6 +335,7 @@ fn main() -> ExitCode {
     {
         return dagmar_tracer::main(arguments);
     }
+
     let files = CASES.iter().map(|(name, setup, step, expected)| {
         test(name, move || {
             let (observed, output) = trace(setup, &["sh", "-ec", step]);
@@ -430,6 +431,7 @@ read('own/parameters')";
     let first = format!("{first}; announce(f'own{{os.getcwd()}}/own')");
     let items = serve("mkdir own; touch own/parameters", &["", &first, ""]);
     assert_eq!(items[0].private_reads.len(), 1);
+
     let Observed {
         connections,
         values,
@@ -511,6 +513,7 @@ fn serve(setup: &str, code: &[&str]) -> Vec<Observed> {
         }
         observed
     };
+
     let items = (0..code.len() - 1).map(observe).collect();
     process.wait().unwrap();
     assert!(!project.layout.project.with_file_name("report").exists());
@@ -533,6 +536,7 @@ impl Project {
             .current_dir(&project)
             .status();
         assert!(status.unwrap().success());
+
         let layout = Layout {
             private: vec![project.join("own")],
             project,
@@ -551,6 +555,7 @@ impl Project {
             .arg(dagmar_tracer::ARGUMENT)
             .arg(project.with_file_name("report"))
             .args(command);
+
         // A shim in PATH would search the project for its settings.
         tracer.env(
             "PATH",
@@ -589,6 +594,7 @@ fn summary(observed: &Observed) -> String {
         };
         format!("{path}: {kind}")
     };
+
     let inputs = observed
         .inputs
         .iter()

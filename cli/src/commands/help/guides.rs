@@ -198,6 +198,7 @@ mod tests {
                 .map(|found| (found.heading, found.relevance))
                 .collect()
         };
+
         assert_eq!(
             search("cache"),
             [("Caching", Relevance::Title), ("Limits", Relevance::Text)]

@@ -20,6 +20,7 @@ pub fn show(text: &str) -> Result<(), std::io::Error> {
         // Make `less` exit immediately if the text fits on one screen.
         command.env("LESS", "FRX");
     }
+
     let mut child = command.spawn()?;
     let written = child
         .stdin

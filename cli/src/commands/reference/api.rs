@@ -44,6 +44,7 @@ pub fn page() -> Page {
         if methods.is_empty() {
             continue;
         }
+
         page.heading(2, service.name());
         page.paragraph(&sentence(&comment(&service.parent_file(), service.path())));
         for method in methods {
@@ -52,6 +53,7 @@ pub fn page() -> Page {
             types.add(Kind::Message(method.output()));
         }
     }
+
     page.heading(2, "Messages");
     for message in types.messages.values() {
         message_section(&mut page, message);
@@ -111,6 +113,7 @@ fn method_section(page: &mut Page, method: &MethodDescriptor) {
             link(message.name())
         )
     };
+
     let request = message(method.input(), method.is_client_streaming());
     let response = message(method.output(), method.is_server_streaming());
     let scope = match access(method).scope {
@@ -119,6 +122,7 @@ fn method_section(page: &mut Page, method: &MethodDescriptor) {
         Scope::Cluster => " in the whole cluster",
         Scope::Namespace | Scope::Public | Scope::Unspecified => "",
     };
+
     let role = access(method)
         .role
         .map_or("none".to_owned(), |role| format!("`{role}`{scope}"));
@@ -127,6 +131,7 @@ fn method_section(page: &mut Page, method: &MethodDescriptor) {
     } else {
         format!("`POST {}`", route(method))
     };
+
     page.paragraph(&format!(
         "- Request: {request}\n- Response: {response}\n- Role: {role}\n- JSON: {json}"
     ));
@@ -139,6 +144,7 @@ fn message_section(page: &mut Page, message: &MessageDescriptor) {
     if message.fields().next().is_none() {
         page.paragraph("No fields.");
     }
+
     let rows = message.fields().map(|field| {
         let oneof = field.containing_oneof().filter(|_| !is_optional(&field));
         let oneof = oneof.map(|oneof| format!("Part of the oneof `{}`.", oneof.name()));

@@ -58,6 +58,7 @@ fn cli_section(page: &mut Page, dagmar: &Command, path: &[&str]) {
     } else {
         section(page, dagmar, path, level);
     }
+
     if path != ["coordinator"] {
         for name in subcommands(command) {
             cli_section(page, dagmar, &[path, &[name]].concat());
@@ -205,6 +206,7 @@ fn description(argument: &Arg) -> String {
             );
         }
     }
+
     add(
         "Environment variable",
         code_list(argument.get_env().map(|it| it.to_string_lossy())),

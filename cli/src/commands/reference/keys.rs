@@ -40,6 +40,7 @@ pub fn pipeline() -> Page {
     for table in pipeline_tables() {
         section(&mut page, table);
     }
+
     page.heading(2, "Keys of other tools");
     page.paragraph(
         "What to write instead of the keys of Airflow, Argo, Dagu, DVC, GitHub Actions, GitLab CI \
@@ -58,6 +59,7 @@ pub fn configuration() -> Page {
     for table in CONFIGURATION_TABLES.iter() {
         section(&mut page, table);
     }
+
     page.heading(2, "Environment variables");
     page.paragraph(
         "The `dagmar` command reads these variables. For those that a step receives, see \
@@ -87,6 +89,7 @@ fn section(page: &mut Page, table: &Keys) {
             .into_iter()
             .flatten(),
     ));
+
     // The introduction of the section gives the value of `type`.
     let keys = table
         .own
@@ -96,6 +99,7 @@ fn section(page: &mut Page, table: &Keys) {
         ["Key", "Type", "Default", "Description"],
         keys.map(|key| row(table, key)),
     );
+
     // All step types reserve the same keys.
     if !table.planned.is_empty() && (table.base.is_none() || table.id == "task") {
         page.paragraph(&format!(
@@ -115,11 +119,13 @@ fn row(table: &Keys, key: &Key) -> [String; 4] {
             link.replace("](#", "](pipeline.md#")
         }
     };
+
     let default = match key.presence {
         Presence::Required => "required",
         Presence::Optional => "",
         Presence::Default(default) => default,
     };
+
     let aliases =
         (!key.aliases.is_empty()).then(|| format!("Also written {}.", code_list(key.aliases)));
     let guide = key

@@ -43,6 +43,7 @@ impl Page {
         if columns.is_empty() {
             return;
         }
+
         let lines = [header.map(str::to_owned), ["---"; N].map(str::to_owned)].into_iter();
         let lines = lines.chain(rows).map(|row| {
             let cells: Vec<_> = columns.iter().map(|column| cell(&row[*column])).collect();

@@ -45,6 +45,7 @@ fn the_pages_are_up_to_date() {
             stale.push(name);
         }
     }
+
     assert!(
         stale.is_empty(),
         "out of date in docs/reference: {stale:?}; run `just generate`"

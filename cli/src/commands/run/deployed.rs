@@ -52,12 +52,14 @@ pub fn of_earlier_run(
     else {
         return Ok(None);
     };
+
     let run_log = session
         .service
         .run_log(&session.resolve_run("run --from", from)?)?;
     let Some(deployment) = &run_log.record.context.deployment else {
         return Ok(None);
     };
+
     let own = run_log.record.own_parameters(&run_log.decode_graph()?);
     let texts = own
         .iter()
@@ -104,11 +106,13 @@ pub fn execute(
     } else {
         format!(" for {partition}")
     };
+
     let repeated = if is_duplicate {
         ", already started with this idempotency key"
     } else {
         ""
     };
+
     session.notices().info(format!(
         "{run_id}  version {version} of {name}{period}{repeated}"
     ));
@@ -122,6 +126,7 @@ pub fn execute(
         };
         return follow::to_end(session, started, options);
     }
+
     if arguments.output == OutputFormat::Table {
         return follow::report_detached(session, &started.run, arguments.output);
     }
@@ -154,6 +159,7 @@ fn check_options(name: &str, arguments: &RunArguments) -> Result<(), Error> {
     let Some((option, _)) = options.into_iter().find(|(_, is_set)| *is_set) else {
         return Ok(());
     };
+
     let error = Error::new(
         Code::Usage,
         format!("{option} does not apply to a deployed pipeline"),
@@ -179,6 +185,7 @@ mod tests {
                 .into_iter()
                 .all(is_name)
         );
+
         let files = [
             "-",
             "etl.yaml",

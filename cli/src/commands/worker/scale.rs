@@ -109,6 +109,7 @@ pub fn execute(
             );
         }
     };
+
     let (endpoints, client) = connect_or_local(on, token_file)?;
     let mut autoscaler = Autoscaler::new(
         client,
@@ -130,6 +131,7 @@ pub fn execute(
 
         return Ok(Exit::Success);
     }
+
     // Also with `--once`, a signal must not interrupt a poll.
     let signals = signals::listen();
     if arguments.once {
@@ -177,6 +179,7 @@ fn worker_template(
         let message = "`--secret` takes the name of one secret, without a value or a namespace";
         return Err(Error::new(Code::Usage, message));
     }
+
     if arguments.join.is_none() && coordinator.scheme == Scheme::Https {
         return Err(Error::new(
             Code::Usage,
@@ -184,6 +187,7 @@ fn worker_template(
         )
         .with_help("--join HOST:PORT    with the address of a coordinator"));
     }
+
     let join = arguments
         .join
         .clone()
@@ -194,6 +198,7 @@ fn worker_template(
              address"
         ));
     }
+
     let current_exe = std::env::current_exe().map_err(|error| {
         Error::new(
             Code::Internal,

@@ -104,9 +104,11 @@ fn the_header_has_an_estimate_only_while_it_is_plausible() {
             format!("● greedy-yonath-1608  14s elapsed{expected}")
         );
     };
+
     check(None, "");
     check(between(10, 60), ", up to 46s left");
     check(between(5, 10), "");
+
     // The map alone needs 20 more seconds.
     check(between(15, 20), "");
     check(

@@ -43,6 +43,7 @@ impl Throughput {
                 return;
             }
         };
+
         let time = now.since(first.at).0;
         let items = finished - first.finished;
         let previous = self.window.iter().nth_back(1);
@@ -58,6 +59,7 @@ impl Throughput {
             let count = finished - start.finished;
             span >= WINDOW_MIN && (span.0 >= time / 2 || u64::from(count) >= enough_items)
         };
+
         while self.window.get(1).is_some_and(can_start_window) {
             self.window.pop_front();
         }
@@ -74,6 +76,7 @@ impl Throughput {
         if span < WINDOW_MIN || last.finished - self.first?.finished < ITEMS_MIN || is_stalled {
             return None;
         }
+
         let needed = span
             .0
             .saturating_mul(remaining.into())

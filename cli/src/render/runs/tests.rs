@@ -78,6 +78,7 @@ fn ids_and_states_are_never_truncated() {
             for expected in ["greedy-ada-1608", "interrupted", "cancelled", "train-881"] {
                 assert!(text.contains(expected), "{columns}: {text}");
             }
+
             if columns >= 37 {
                 let widest = lines.iter().map(|line| width(line)).max();
                 assert!(widest <= Some(columns), "{columns}: {text}");
@@ -118,6 +119,7 @@ fn many_steps_are_counted() {
             NodeStatus::Succeeded,
         )));
     }
+
     let lines = steps.lines(None, &Screen::plain());
     assert_eq!(lines.len(), STEPS_MAX + 2);
     assert_eq!(
@@ -185,6 +187,7 @@ fn a_long_table_keeps_failed_and_running_steps() {
             status,
         )));
     }
+
     let lines = steps.lines(None, &Screen::plain());
     assert_eq!(lines.len(), 1 + STEPS_MAX + 1);
     assert!(lines[1].starts_with("s0 "), "{}", lines[1]);

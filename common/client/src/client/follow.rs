@@ -110,6 +110,7 @@ impl Client {
             Err(error) if error.code == Code::Unreachable => self.reopen(&mut follower, error)?,
             opened => opened?,
         };
+
         if let Server::Coordinator(addresses, credentials) = &self.target.server {
             // Learn the other coordinators now, so that the stream can fail over to them.
             let addresses = addresses.clone();
@@ -119,6 +120,7 @@ impl Client {
                 connection::discover_members(&addresses, &credentials, connection).await;
             });
         }
+
         let (sender, receiver) = bounded(STREAM_BUFFER_MAX);
         let client = self.clone();
         let pump = move || client.pump(&mut follower, stream, &sender);
@@ -191,11 +193,13 @@ impl Client {
                     (error, is_disconnected)
                 }
             };
+
             let reopened = if is_disconnected {
                 self.reopen(follower, error)
             } else {
                 Err(error)
             };
+
             match reopened {
                 Ok(next) => stream = next,
                 Err(error) => {
@@ -319,6 +323,7 @@ impl OutputStream {
             to_skip.ends -= 1;
             fragment.end = None;
         }
+
         let delivered = self.delivered.entry(attempt).or_default();
         delivered.bytes += fragment.bytes.len();
         delivered.ends += u32::from(fragment.end.is_some());
@@ -401,16 +406,19 @@ mod tests {
                 )
             })
         };
+
         assert_eq!(
             deliver(&mut output, "ab", false),
             Some(("ab".to_owned(), false))
         );
+
         output.to_skip = output.delivered.clone();
         assert_eq!(deliver(&mut output, "a", false), None);
         assert_eq!(
             deliver(&mut output, "bc", true),
             Some(("c".to_owned(), true))
         );
+
         output.to_skip = output.delivered.clone();
         assert_eq!(deliver(&mut output, "abc", true), None);
     }
@@ -427,6 +435,7 @@ mod tests {
                 ..v1::StepChange::default()
             })),
         };
+
         assert!(changes.on_message(step("a", 4)).is_some());
         assert!(
             changes.on_message(step("a", 4)).is_none(),

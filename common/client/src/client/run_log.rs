@@ -40,6 +40,7 @@ impl Client {
         let Some(Part::Record(record)) = parts.next().transpose()? else {
             return Err(malformed_error(MalformedMessage("record")));
         };
+
         let record = RunRecord::try_from(record).map_err(malformed_error)?;
         let mut graph = Vec::new();
         let mut first = None;
@@ -52,6 +53,7 @@ impl Client {
                 }
             }
         }
+
         let parts = first.map(Ok).into_iter().chain(parts);
         let entries = parts.flat_map(|part| match part {
             Ok(Part::Entries(batch)) => {

@@ -22,12 +22,14 @@ impl Client {
         let mut service = BlobServiceClient::new(self.connection());
         let get = |_| async move { service.get_blobs(request).await };
         let mut chunks = self.call_with_timeout(ANALYSIS_TIMEOUT, get)?;
+
         // No time limit: the coordinator verifies a large blob before it sends the first chunk.
         let mut next = || {
             self.runtime
                 .block_on(chunks.message())
                 .map_err(|error| self.target.to_error(&error))
         };
+
         let to_error = |error| Error::storage("write to", dir, &error);
         let receive = |blob: &Digest| {
             let mut file = tempfile::tempfile_in(dir).map_err(to_error)?;
@@ -37,6 +39,7 @@ impl Client {
                     break;
                 }
             }
+
             if file.rewind().and_then(|()| hash(&file)).map_err(to_error)? != *blob {
                 return Err(Error::new(
                     Code::Damaged,

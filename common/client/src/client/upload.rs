@@ -104,6 +104,7 @@ impl Upload<'_> {
                     }
                 });
             }
+
             let (batch, queued, queried) = Default::default();
             let mut sink = Batcher {
                 upload: self,
@@ -186,6 +187,7 @@ impl Upload<'_> {
                 service.put_blob_parts(parts).await
             })
         };
+
         match send_from(offset) {
             // The earlier part was corrupt, and has been discarded.
             Err(error) if error.code == Code::Damaged && offset > 0 => send_from(0),
@@ -244,6 +246,7 @@ impl Upload<'_> {
                 never = produce => never,
             }
         });
+
         // A read error takes precedence, since it explains whatever the response is.
         let response = read_error.map_or(response, Err)?;
         self.has_recent_deletions

@@ -72,6 +72,7 @@ impl Address {
                 None => (bare, None),
             },
         };
+
         let is_host = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
         let port = port.map_or(Some(default_port), |port| port.parse().ok())?;
         (!host.is_empty() && host.bytes().all(is_host)).then(|| Address {
@@ -123,6 +124,7 @@ mod tests {
         ] {
             assert_eq!(normalize(text).as_deref(), Ok(expected), "{text}");
         }
+
         for text in [
             "",
             ":7420",
@@ -148,6 +150,7 @@ mod tests {
         ] {
             assert_eq!(normalize(text).as_deref(), Ok(expected), "{text}");
         }
+
         for text in [
             "https://",
             "https://h/dagmar",

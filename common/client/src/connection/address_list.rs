@@ -94,6 +94,7 @@ mod tests {
                 .collect::<Vec<_>>()
                 .join(" ")
         };
+
         assert_eq!(joined(), "c1:7420 c2:7 c3:7420");
         addresses.prefer(&Address::parse("c3").unwrap());
         addresses.extend([Address::parse("c1").unwrap(), Address::parse("c4").unwrap()]);

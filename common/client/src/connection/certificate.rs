@@ -127,6 +127,7 @@ impl MemberCertificate {
         {
             return Ok(());
         }
+
         let text = std::fs::read_to_string(path).map_err(|e| Error::storage("read", path, &e))?;
         let pem = match text.split_once('\n') {
             Some((first, rest)) if first.starts_with(ADDRESS_PREFIX) => rest,

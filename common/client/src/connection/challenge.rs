@@ -78,6 +78,7 @@ async fn send_challenge(address: &Address, token: &LocalToken) -> io::Result<Cha
         Err(error) if error.kind() != io::ErrorKind::ConnectionReset => return Err(error),
         _ => {}
     }
+
     let response = String::from_utf8_lossy(&response);
     if !response.starts_with(OK_STATUS_LINE) {
         return Ok(ChallengeOutcome::NotACoordinator);

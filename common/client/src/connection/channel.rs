@@ -72,12 +72,14 @@ impl Service<Request<Body>> for Connection {
                 .headers_mut()
                 .insert(header::AUTHORIZATION, authorization.clone());
         }
+
         if let Some(namespace) = &self.namespace {
             request
                 .headers_mut()
                 .entry(NAMESPACE_HEADER)
                 .or_insert_with(|| namespace.clone());
         }
+
         let response = self.channel.call(request);
         let url = self.url.clone();
         Box::pin(async move {

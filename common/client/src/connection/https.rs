@@ -40,6 +40,7 @@ fn config() -> Result<ClientConfig, Error> {
             .iter()
             .fold(error, |error, it| error.with_detail(it.to_string())));
     }
+
     let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| Error::new(Code::Internal, format!("cannot set up TLS: {error}")))?;

@@ -151,6 +151,7 @@ pub async fn connect_to_leader(
     {
         return Ok(to_leader);
     }
+
     // This coordinator may be alone, cut off from the others, or removed.
     for other in addresses.all().into_iter().filter(|other| *other != first) {
         let Ok(other_connection) = connect_at(&other, addresses, credentials).await else {
@@ -210,6 +211,7 @@ pub async fn discover_members(
     let result = ClusterServiceClient::new(connection)
         .list_members(v1::ListMembersRequest {})
         .await;
+
     // A single coordinator lists no members.
     let members = result.map_or_else(|_| Vec::new(), |response| response.into_inner().members);
     let is_usable =
@@ -219,6 +221,7 @@ pub async fn discover_members(
             .ok()
             .filter(|address| is_usable(address))
     };
+
     addresses.extend(members.iter().filter_map(address));
     members
         .iter()
@@ -240,6 +243,7 @@ async fn open_any(
             (rank, address, opened)
         });
     }
+
     let mut failures = BTreeMap::new();
     while let Some(Ok((rank, address, opened))) = attempts.join_next().await {
         match opened {
@@ -250,6 +254,7 @@ async fn open_any(
             Err(error) => drop(failures.insert(rank, error)),
         }
     }
+
     // Report the error of the first address, which is the one that the caller named.
     let first = failures.into_values().next();
     Err(first.unwrap_or_else(|| unresponsive_error(&addresses.first())))
@@ -326,6 +331,7 @@ fn endpoint(address: &Address) -> Result<Endpoint, Error> {
         let origin = address.to_string().parse::<Uri>();
         endpoint = endpoint.origin(origin.map_err(|error| transport_error(address, &error))?);
     }
+
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)

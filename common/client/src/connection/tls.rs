@@ -127,6 +127,7 @@ pub async fn handshake(
         .await
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let stream = connected.map_err(|error| connect_error(address, &error))?;
+
     // Otherwise each small message waits for the previous one to be acknowledged.
     stream
         .set_nodelay(true)
@@ -234,6 +235,7 @@ impl ServerCertVerifier for Verifier {
                 verified => verified,
             }
         };
+
         match (verify(name), &self.host) {
             (
                 Err(TlsError::InvalidCertificate(CertificateError::NotValidForNameContext {

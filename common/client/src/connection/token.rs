@@ -50,6 +50,7 @@ impl LocalToken {
         if path.exists() {
             return LocalToken::read(&path);
         }
+
         // Without a coordinator, a token would not help.
         TcpStream::connect((&*address.host, address.port))
             .map_err(|error| connect_error(address, &error))?;
@@ -164,11 +165,13 @@ fn make_private(dir: &Path, uid: u32) -> Result<(), Error> {
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
         Err(error) => return Err(Error::storage("create", dir, &error)),
     }
+
     let metadata =
         std::fs::symlink_metadata(dir).map_err(|e| Error::storage("inspect", dir, &e))?;
     if metadata.is_dir() && metadata.uid() == uid && metadata.mode() & 0o077 == 0 {
         return Ok(());
     }
+
     let name = dir.display();
     Err(Error::new(
         Code::Forbidden,

@@ -20,6 +20,7 @@ pub async fn find(file: Option<&Path>, cluster: &AddressList) -> Result<Option<S
     if given.is_some() || variable("GITHUB_ACTIONS").is_none() {
         return Ok(given.map(|token| token.trim().to_owned()));
     }
+
     // If the cluster chose the audience, it could get this job's token for any other service.
     from_github(&cluster.first().to_string())
         .await

@@ -33,6 +33,7 @@ pub(super) fn plan<'t>(
     for link in links.all().iter().filter(|link| is_chain_link(link)) {
         reached[link.to.0 as usize].get_or_insert(*link);
     }
+
     let heads: Vec<bool> = steps
         .iter()
         .enumerate()
@@ -50,6 +51,7 @@ pub(super) fn plan<'t>(
     let order = cycle::topological_order(&links);
     cycle::report(steps, &links, &order, report);
     let start = start.and_then(|(_, start)| start);
+
     // A `start_at` on a cycle has a predecessor too, but the cycle was already reported.
     let free_start = start.filter(|start| order.contains(start));
     report_reached_heads(steps, free_start, &links, report);
@@ -60,6 +62,7 @@ pub(super) fn plan<'t>(
     } else {
         vec![false; links.node_count()]
     };
+
     let are_exclusive = |a: NodeNo, b: NodeNo| chains[a.0 as usize] == chains[b.0 as usize];
     output_conflicts::check(steps, &links, &order, are_exclusive, report);
     let edges = links
@@ -86,6 +89,7 @@ fn find_start(
         names.report_unknown("`start_at` refers to", start, report);
         return None;
     };
+
     if steps[index].kind.is_terminal() {
         let message = format!(
             "`start_at` cannot be the terminal step `{}`",
@@ -97,6 +101,7 @@ fn find_start(
             .help(help);
         return None;
     }
+
     if steps[index].is_finalizer() {
         let message = format!(
             "`{}` is a finalizer and cannot be `start_at`",
@@ -105,6 +110,7 @@ fn find_start(
         report.error(DiagnosticCode::Finalizer, start.span, message);
         return None;
     }
+
     if let Some(needs) = &steps[index].needs {
         let message = format!(
             "the `start_at` step `{}` cannot have `needs`",
@@ -132,6 +138,7 @@ fn report_reached_heads(
         if step.is_finalizer() {
             continue;
         }
+
         let name = sanitize(step.name.value);
         let keyword = edge_keyword(link.kind);
         let from = sanitize(steps[link.from.0 as usize].name.value);
@@ -191,6 +198,7 @@ fn assign_chains(
             if heads[target] || chain == Chain::Dead || chains[target] == chain {
                 continue;
             }
+
             match (chains[target], entry_links[target]) {
                 (Chain::Dead, _) => {
                     chains[target] = chain;
@@ -216,6 +224,7 @@ fn report_two_chains(
     } else {
         (other, one)
     };
+
     let name_of = |link: Link| sanitize(steps[link.from.0 as usize].name.value);
     let a = name_of(first);
     let b = name_of(second);
@@ -227,6 +236,7 @@ fn report_two_chains(
         }
         _ => format!("use `needs: [{a}, {b}]` in `{step}` instead"),
     };
+
     report
         .error(DiagnosticCode::TwoChains, second.span, message)
         .note(first.span, "also reached from here")
@@ -260,6 +270,7 @@ fn report_unreachable(
         if !unreachable[index] {
             continue;
         }
+
         let reason = match blocked_by[index] {
             Some(other) => {
                 let other = sanitize(steps[other.0 as usize].name.value);
@@ -270,6 +281,7 @@ fn report_unreachable(
             }
             None => "it is unreachable from `start_at`".to_owned(),
         };
+
         let message = format!("`{}` never runs: {reason}", sanitize(step.name.value));
         report.warning(DiagnosticCode::Unreachable, step.name.span, message);
         for link in links.outgoing(*node) {

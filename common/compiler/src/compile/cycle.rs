@@ -18,6 +18,7 @@ pub(super) fn topological_order(links: &Links) -> Vec<NodeNo> {
             in_degree[link.to.0 as usize] += 1;
         }
     }
+
     let mut order: Vec<NodeNo> = (0..links.node_count())
         .filter(|index| in_degree[*index] == 0)
         .map(node_at)
@@ -85,6 +86,7 @@ fn find_cycles(
             next_link.pop();
             continue;
         };
+
         *index += 1;
         match state[link.to.0 as usize] {
             State::New => {
@@ -125,6 +127,7 @@ fn report_cycle(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo], report:
         let last = names.len() - 1;
         names.splice(LISTED_NAMES_MAX - 1..last, [format!("… {omitted} more …")]);
     }
+
     names.push(name(&cycle[0]));
     let message = format!("dependency cycle: {}", names.join(" → "));
     let back_edge = cycle.last().and_then(|last| {

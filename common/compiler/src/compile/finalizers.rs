@@ -15,6 +15,7 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
         ) else {
             continue;
         };
+
         let from_name = sanitize(from.name.value);
         let to_name = sanitize(to.name.value);
         let keyword = edge_keyword(link.kind);
@@ -34,6 +35,7 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
             ),
             _ => continue,
         };
+
         report
             .error(DiagnosticCode::Finalizer, link.span, message)
             .help(help);
@@ -55,6 +57,7 @@ fn report_masked_failure(steps: &[StepSpec<'_>], links: &Links, report: &mut Rep
         {
             continue;
         }
+
         let from = &steps[handler.from.0 as usize];
         let to = sanitize(to.name.value);
         let from = sanitize(from.name.value);

@@ -13,6 +13,7 @@ pub(super) fn declare(graph: &mut Graph) {
         is_implicit: true,
         ..Parameter::default()
     };
+
     let triggers = &graph.settings.triggers;
     let mut parameters = Vec::new();
     if let Some(partitioning) = &graph.settings.partition {
@@ -24,6 +25,7 @@ pub(super) fn declare(graph: &mut Graph) {
         } else {
             ParameterKind::Date
         };
+
         parameters.extend([
             implicit(key, kind, format!("The {period} that the run is for.")),
             implicit(start, time, format!("The start of the {period}.")),
@@ -42,6 +44,7 @@ pub(super) fn declare(graph: &mut Graph) {
             )
         });
     }
+
     parameters.retain(|new| {
         graph
             .parameters

@@ -69,6 +69,7 @@ pub(super) fn resolve<'t>(
         resolve_needs(spec, step, node_at(index), names, &mut links, report);
         resolve_states(spec, step, node_at(index), names, &mut links, report);
     }
+
     // All implied terminals are known now. The sort is stable, so the links of a node keep their
     // order.
     links.sort_by_key(|link| link.from);
@@ -106,6 +107,7 @@ fn resolve_needs<'t>(
         } else {
             names.find(need.value)
         };
+
         if let Some(first) = seen.insert(need.value, span) {
             let message = format!("step `{name}` needs `{}` twice", sanitize(need.value));
             report
@@ -113,6 +115,7 @@ fn resolve_needs<'t>(
                 .note(first, "first listed here");
             continue;
         }
+
         match from {
             Some(from) if from == node => {
                 let message = format!("step `{name}` needs itself");

@@ -33,6 +33,7 @@ pub(super) fn check_map_inputs<'s>(
             bound.extend(items.item_names());
             bound.extend(index_as.as_deref());
         }
+
         for branch in &composite.branches {
             if let BodySpec::Section(section) = &branch.body {
                 check_map_inputs(section, parameters, bound, report);
@@ -59,6 +60,7 @@ fn check_list(
     ) {
         return;
     }
+
     let display_name = sanitize(name.value);
     let kind = describe_kind(declared.kind);
     let message = format!("a map needs a list or a directory, but `{display_name}` is {kind}");

@@ -57,12 +57,14 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
             ..Parameter::default()
         });
     }
+
     implicit_parameters::declare(&mut lowering.graph);
     lowering.section(spec.root, report);
     // Only now are the parameters of nested pipelines known.
     for parameter in &mut lowering.graph.parameters {
         parameter.is_bound = lowering.graph.settings.binds(&parameter.name);
     }
+
     propagate_between_tasks(&mut lowering.graph.tasks);
     let mut graph = lowering.graph.finish();
     python_values::annotate(&mut graph, report);
@@ -91,6 +93,7 @@ impl Lowering {
             let message = "nothing to run: there are only terminal steps";
             report.error(DiagnosticCode::Empty, spec.span, message);
         }
+
         let mut names = SymbolTable::of(&spec.steps, report);
         let plan = chains::plan(&spec, &mut names, report);
         let conditions = spec.steps.iter().enumerate().filter_map(|(index, step)| {
@@ -116,6 +119,7 @@ impl Lowering {
                     names,
                 });
             }
+
             if let Some(text) = step.description.map(str::to_owned) {
                 self.graph.step_descriptions.push(StepDescription {
                     section: number,
@@ -124,6 +128,7 @@ impl Lowering {
                 });
             }
         }
+
         for (name, kind) in implied {
             section.node(name, kind, false);
         }
@@ -191,6 +196,7 @@ impl Lowering {
                 body,
             });
         }
+
         let mode = lower_mode(spec.mode, branches);
         self.graph.composites[number.0 as usize] = Composite {
             mode,
@@ -243,6 +249,7 @@ fn lower_condition(
         (false, true) => Some(FinalizerKind::OnFailure),
         (false, false) => None,
     };
+
     let ends_section = finalizer.is_some() && step.needs.is_none();
     Some(Condition {
         section,

@@ -32,6 +32,7 @@ pub(super) fn check(
             writers.entry(name).or_default().insert(node_at(index));
         }
     }
+
     writers.retain(|_, nodes| nodes.len() > 1);
     if writers.is_empty() {
         return;
@@ -40,6 +41,7 @@ pub(super) fn check(
     for (index, node) in order.iter().enumerate() {
         positions[node.0 as usize] = index;
     }
+
     for (name, nodes) in writers {
         let mut nodes: Vec<NodeNo> = nodes.into_iter().collect();
         nodes.sort_by_key(|node| positions[node.0 as usize]);
@@ -70,6 +72,7 @@ pub(super) fn check_branches(composite: &CompositeSpec<'_>, report: &mut Report<
         for step in section.steps.iter() {
             collect_returned(&step.kind, &mut names);
         }
+
         let current = Spanned {
             value: branch.name,
             span: section.span,

@@ -57,6 +57,7 @@ pub(super) fn annotate(graph: &mut Graph, report: &mut Report<'_>) {
     if !is_needed || report.has_errors() {
         return;
     }
+
     let Some(findings) = Flow::analyze(graph, &report.value_defaults.python_values) else {
         let message = format!(
             "the Python functions together see more than {PYTHON_VISIBLE_VALUES_MAX} outputs of \
@@ -81,6 +82,7 @@ impl<'g> Flow<'g> {
             remaining_names: PYTHON_VISIBLE_VALUES_MAX,
             findings: Findings::default(),
         };
+
         // A section comes after its parent.
         for number in (0..graph.sections.len() as u32).rev().map(SectionNo) {
             let nodes = in_order(graph.section(number)).into_iter();
@@ -89,6 +91,7 @@ impl<'g> Flow<'g> {
                 .collect();
             flow.outputs[number.0 as usize] = outputs;
         }
+
         let python = Origin {
             is_python: true,
             ..Origin::default()
@@ -154,6 +157,7 @@ impl<'g> Flow<'g> {
                 });
                 view = all.clone();
             }
+
             let scope = Scope {
                 overlay: view.clone(),
                 base: Some(base.clone()),
@@ -165,6 +169,7 @@ impl<'g> Flow<'g> {
                 NodeKind::Composite(composite) => self.visit_composite(composite, scope)?,
                 _ => {}
             }
+
             let written = self.written_by((number, node));
             let view = self.add(view, section.rank(node), written);
             for target in section.edges(node).targets {
@@ -185,6 +190,7 @@ impl<'g> Flow<'g> {
             Some(arguments) => python_names(self.of_arguments(arguments, scope)),
             None => self.python_names_in(scope)?,
         };
+
         if task.conversion().is_some() {
             self.findings.steps.insert(place, names);
         }
@@ -208,6 +214,7 @@ impl<'g> Flow<'g> {
             }
             CompositeMode::Parallel { .. } | CompositeMode::Conditional { .. } => {}
         }
+
         let overlay = self.add(ValueView::default(), 0, given);
         let frame = Arc::new(Scope {
             overlay,
@@ -217,6 +224,7 @@ impl<'g> Flow<'g> {
             let names = self.python_names_in(&frame)?;
             self.findings.generated_sections.push((number, names));
         }
+
         composite
             .sections()
             .into_iter()
@@ -247,6 +255,7 @@ impl<'g> Flow<'g> {
                 }
             }
         };
+
         if items.batch.is_some() {
             given.clear();
             whole.depth += 1;
@@ -302,6 +311,7 @@ impl Findings {
                 value_defaults.python_values = names;
             }
         }
+
         // Steps that have shared a task may now differ. The first one keeps its entry.
         let mut originals = HashMap::new();
         let mut interned = HashMap::new();
@@ -315,11 +325,13 @@ impl Findings {
             if let Function::Process(TaskCommand::Python(function)) = &mut task.function {
                 function.python_values = names;
             }
+
             for (index, returned) in task.returns.iter_mut().enumerate() {
                 if self.iterated.contains(&(place, index)) {
                     returned.declared_type = ParameterKind::List;
                 }
             }
+
             let new = *interned.entry(task).or_insert_with_key(|task| {
                 if originals.contains_key(&entry) {
                     graph.tasks.push(task.clone());

@@ -45,6 +45,7 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
             {
                 continue;
             }
+
             let known = frame_names
                 .iter()
                 .chain(&declared)
@@ -57,6 +58,7 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
             } else {
                 did_you_mean(name, known)
             };
+
             let name = sanitize(name);
             // A pipeline that declares no parameters accepts any.
             if has_upstream || graph.parameters.iter().all(|it| it.is_implicit) {
@@ -90,6 +92,7 @@ pub(super) fn check_result(graph: &Graph, name: &Spanned<String>, report: &mut R
     if known.contains(name.value.as_str()) || report.has_errors() {
         return;
     }
+
     let message = format!(
         "`{}` is not a declared parameter or output",
         sanitize(&name.value)
@@ -121,6 +124,7 @@ fn providers(graph: &Graph, mut section: SectionNo, mut node: NodeNo) -> Provide
         let Some(parent) = graph.section(section).parent() else {
             return providers;
         };
+
         (section, node) = parent;
         if let NodeKind::Composite(composite) = graph.section(section).kind(node) {
             let composite = graph.composite(composite);

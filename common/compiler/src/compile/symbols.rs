@@ -50,6 +50,7 @@ impl<'t> SymbolTable<'t> {
                 StepKind::Fail => 1,
                 _ => continue,
             };
+
             let keyword = ["success", "fail"][slot];
             if let Some(first) = declared[slot] {
                 let message = format!("a section can have only one step of `type: {keyword}`");
@@ -59,6 +60,7 @@ impl<'t> SymbolTable<'t> {
                     .help("remove one of them and point its references to the other");
                 continue;
             }
+
             declared[slot] = Some(step.name);
             let terminal = if slot == 0 {
                 &mut names.success
@@ -81,6 +83,7 @@ impl<'t> SymbolTable<'t> {
             "fail" => (&mut self.fail, "fail", NodeKind::Fail),
             _ => return None,
         };
+
         match *terminal {
             Terminal::Declared(_) => None,
             Terminal::Implied(node) => Some(node),
@@ -108,12 +111,14 @@ impl<'t> SymbolTable<'t> {
             report.error(DiagnosticCode::UnknownStep, reference.span, "");
             return;
         }
+
         let message = format!("{referrer} unknown step `{}`", sanitize(name));
         let declared = match (name, self.success, self.fail) {
             ("success", Terminal::Declared(name), _) => Some(name),
             ("fail", _, Terminal::Declared(name)) => Some(name),
             _ => None,
         };
+
         let known = self.names.iter().copied().chain(["success", "fail"]);
         let help = if let Some(declared) = declared {
             Some(format!(
@@ -130,6 +135,7 @@ impl<'t> SymbolTable<'t> {
         } else {
             None
         };
+
         report
             .error(DiagnosticCode::UnknownStep, reference.span, message)
             .help_if(help);
@@ -155,6 +161,7 @@ fn check_reserved(step: &StepSpec<'_>, report: &mut Report<'_>) {
         ("fail", kind) => matches!(kind, StepKind::Fail),
         _ => true,
     };
+
     if !is_valid {
         let message = format!("a step named `{name}` must have `type: {name}`");
         let help = "rename the step";

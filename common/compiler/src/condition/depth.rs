@@ -153,6 +153,7 @@ mod tests {
                     ConditionEvaluator::default().evaluate(&nested(nesting, max), &bindings);
                 assert_ne!(result, Err(too_deep()), "{nesting:?}");
             }
+
             // The value is much deeper than the expression.
             let wrap = format!(".map(x,{})", nested(("[", "x", "]"), 45));
             let deep = format!("[1]{}.map(x,x==x)==[true]", wrap.repeat(40));
@@ -193,6 +194,7 @@ mod tests {
             Ok(true)
         );
         assert_eq!(evaluate("!".repeat(2_000) + "true"), Ok(true));
+
         let too_long = format!("'{}' != ''", "x".repeat(CONDITION_BYTES_MAX));
         assert_eq!(
             evaluate(too_long),

@@ -117,11 +117,13 @@ fn evaluate(
             add(name, value);
         }
     }
+
     for name in &references.parameters {
         if let Some(value) = bindings.parameters.get(name) {
             add(name, value);
         }
     }
+
     let states = bindings.states.iter().map(|(name, status)| {
         let state = Value::from(state_name(*status));
         let fields: HashMap<Key, Value> = HashMap::from([(Key::from("state".to_owned()), state)]);
@@ -176,6 +178,7 @@ fn unknown_parameter_message(name: &str, parameters: &Scope) -> String {
     if all.len() > LISTED_NAMES_MAX {
         names.push("…".to_owned());
     }
+
     if names.is_empty() {
         format!("unknown parameter `{name}`; no parameters are defined")
     } else {
@@ -288,6 +291,7 @@ mod tests {
             conditions.evaluate("params.xs.exists(x, x == 0)", &bindings),
             Ok(true)
         );
+
         let nested = "params.xs.all(x, params.xs.all(y, x + y >= 0))";
         assert!(conditions.evaluate(nested, &bindings).is_err());
         let mapped = "size(params.xs.map(x, x + 1).filter(x, x > 0)) == 2000";
@@ -307,6 +311,7 @@ mod tests {
             let sum = vec![part; 32].join("+");
             bomb = format!("[{sum}].all({variable}, {bomb})");
         }
+
         let result = ConditionEvaluator::default().evaluate(&bomb, &bindings);
         assert_eq!(
             result,
@@ -335,6 +340,7 @@ mod tests {
             let expected = "the expression would copy more than 64 MiB of values".to_owned();
             assert_eq!(evaluate(&bomb), Err(expected), "{bomb}");
         }
+
         assert_eq!(
             evaluate("params.xs.all(x, type(x) in [int, double])"),
             Ok(true)

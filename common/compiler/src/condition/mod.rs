@@ -84,6 +84,7 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
             }
             _ => {}
         }
+
         Ok(Parsed {
             references: collector.references,
             expression: operators::rewrite(&expression),
@@ -100,6 +101,7 @@ fn describe_errors(text: &str, errors: &ParseErrors) -> String {
     {
         return depth::too_deep();
     }
+
     let positions = errors.errors.iter().map(|error| error.pos);
     syntax::describe_error(
         text,
@@ -145,6 +147,7 @@ impl<'a> ReferenceCollector<'a> {
                     Some((STEPS, name)) => return Err(only_states_message(name)),
                     _ => {}
                 }
+
                 let is_plain = call.target.is_none() && call.args.is_empty();
                 if is_plain && !["failure", "always"].contains(&&*call.func_name) {
                     return Err(unknown_function_message(&call.func_name));
@@ -152,6 +155,7 @@ impl<'a> ReferenceCollector<'a> {
                 if ["_==_", "_!=_"].contains(&&*call.func_name) {
                     check_state(&call.args)?;
                 }
+
                 self.references.calls_failure |= is_plain && call.func_name == "failure";
                 self.references.calls_always |= is_plain && call.func_name == "always";
                 call.target
@@ -258,6 +262,7 @@ fn check_state(sides: &[IdedExpr]) -> Result<(), String> {
         }
         _ => false,
     };
+
     let text = |side: &IdedExpr| match &side.expr {
         Expr::Literal(LiteralValue::String(text)) => Some(text.inner().to_owned()),
         _ => None,

@@ -220,6 +220,7 @@ fn replace(expression: &mut IdedExpr) {
             {
                 call.func_name = (*name).to_owned();
             }
+
             let operand_count = call.args.len() + usize::from(call.target.is_some());
             if call.func_name.trim_start_matches('.') == "matches" && operand_count == 2 {
                 call.func_name = MATCHES.to_owned();
@@ -227,6 +228,7 @@ fn replace(expression: &mut IdedExpr) {
                     call.args.insert(0, *target);
                 }
             }
+
             for target in call.target.iter_mut() {
                 replace(target);
             }

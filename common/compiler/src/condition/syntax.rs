@@ -24,6 +24,7 @@ pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> Stri
     let position = text.char_indices().nth(before + column as usize - 1);
     let (parsed, rest) = text.split_at(position.map_or(text.len(), |(position, _)| position));
     let rest = rest.trim();
+
     // The parser accepts `not` as an identifier, and fails at the next word.
     let adjacent_words = [
         first_word(rest),
@@ -35,6 +36,7 @@ pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> Stri
     {
         return format!("replace `{word}` with `{operator}`");
     }
+
     if rest.starts_with(['\'', '"']) {
         return "unterminated string".to_owned();
     }
@@ -42,6 +44,7 @@ pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> Stri
         let excerpt: String = rest.chars().take(QUOTED_CHARS_MAX).collect();
         return format!("syntax error at `{excerpt}`");
     }
+
     let count = |symbols: [char; 3]| text.matches(symbols).count();
     if count(['(', '[', '{']) > count([')', ']', '}']) {
         "unclosed bracket".to_owned()

@@ -95,11 +95,13 @@ impl Configuration {
                 {
                     containers.apply(&mut task.environment, fields.get("overrides"), report);
                 }
+
                 if let Some(Executor::ExportTarget(engine)) = &self.executor
                     && let ExportTarget::Argo(argo) = &**engine
                 {
                     argo.select_override(&mut task.environment, fields.get("overrides"), report);
                 }
+
                 // Steps on a cluster share no directory, so their files must be copied.
                 let is_local = report.capacity.is_some();
                 if is_local
@@ -120,6 +122,7 @@ impl Configuration {
                 if local.is_parallel(overrides, report) != Some(false) {
                     return;
                 }
+
                 let (ModeSpec::Map { max_parallel, .. } | ModeSpec::Parallel { max_parallel }) =
                     &mut composite.mode
                 else {
@@ -166,6 +169,7 @@ pub(super) fn selected_override<'a, T>(
         } else {
             format!("available overrides: {}", known.join(", "))
         };
+
         report
             .error(DiagnosticCode::Service, choice.span, message)
             .help(help);
@@ -182,12 +186,14 @@ fn mock(task: &mut Task, patch: Option<&Patch>) {
         };
         return;
     };
+
     if let Function::Process(command) = &mut task.function {
         *command = patch.command.replacing(command);
     }
     if let Some(returns) = &patch.returns {
         task.returns = returns.clone();
     }
+
     // Upstream steps may have been mocked, and so stored no files.
     task.catalog.is_optional = true;
 }

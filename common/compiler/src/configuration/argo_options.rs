@@ -100,6 +100,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
             .help(help);
         return None;
     };
+
     let mut text = |name: &str| Some(get(name)?.text(report)?.value.to_owned());
     // runnable's `generateName` ends with a dash, which Kubernetes names must not.
     let name = text("name").map(|name| name.trim_end_matches('-').to_owned());
@@ -110,6 +111,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     let has_inputs = inputs.and_then(|field| field.boolean(report)) != Some(false);
     let metadata = read_members(&get, &METADATA.map(|name| (name, name)), report);
     let mut spec = read_members(&get, &SPEC, report);
+
     // Magnus uses 0 for no limit, but Argo would then start no pods.
     spec.retain(|field, value| field != "parallelism" || *value != 0);
     let container = read_members(&get, &CONTAINER, report);

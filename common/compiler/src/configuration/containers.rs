@@ -42,6 +42,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Loc
             .help(help);
         return None;
     }
+
     Some(LocalSettings {
         enable_parallel,
         containers: Some(Box::new(settings)),
@@ -67,6 +68,7 @@ impl ContainerSettings {
                 .flat_map(|map| map.iter())
                 .collect::<Vec<_>>()
         };
+
         let variables = entries("environment");
         let overrides = entries("overrides");
         let environment = variables
@@ -110,10 +112,12 @@ impl ContainerSettings {
         if run_in_local == Some(true) {
             return;
         }
+
         let image = selected
             .and_then(|selected| selected.image.clone())
             .or(self.image.clone());
         environment.container = environment.container.take().or(image);
+
         // A container uses the Python of its image.
         environment.python = None;
         let variables = selected

@@ -100,6 +100,7 @@ fn labels(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
             text(entry, report)
         }
     };
+
     Some(
         entries
             .filter_map(|entry| Some((entry.key.value, value(entry)?)))

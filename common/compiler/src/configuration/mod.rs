@@ -183,6 +183,7 @@ impl Configuration {
             enable_parallel: enable_parallel.or(Some(true)),
             ..ExecutorConfig::default()
         };
+
         let executor = match &self.executor {
             None => local("local", None),
             Some(Executor::Local(LocalSettings {
@@ -209,6 +210,7 @@ impl Configuration {
                 ExportTarget::StepFunctions(settings) => settings.to_config(),
             },
         };
+
         let store = |store: &Option<Store>| match store {
             Some(store) => store.to_config(),
             None => StoreConfig {
@@ -216,6 +218,7 @@ impl Configuration {
                 ..StoreConfig::default()
             },
         };
+
         let (kind, location) = match self.secrets.clone().unwrap_or_default() {
             SecretSource::Environment { .. } => ("env-secrets", None),
             SecretSource::Dotenv { file } => ("dotenv", Some(file)),
@@ -224,6 +227,7 @@ impl Configuration {
             SecretSource::Plugin(plugin) => ("exec", Some(plugin.type_name())),
             SecretSource::Aws { location, .. } => ("aws-secrets-manager", Some(location)),
         };
+
         RunContext {
             executor: Some(executor),
             run_log_store: Some(store(&self.run_log_store)),
@@ -277,6 +281,7 @@ impl Configuration {
                 format!("mocked: only patched steps run ({})", names.join(", "))
             }
         };
+
         let copies = |store: &Option<Store>, primary: &str, path: &str| {
             let copy = store
                 .as_ref()
@@ -298,12 +303,14 @@ impl Configuration {
                 |copy| format!("{primary}, and {copy}"),
             )
         };
+
         let catalog = match &self.catalog {
             Some(store) if store.kind == DO_NOTHING => {
                 "do-nothing: files are not copied, only their hashes are recorded".to_owned()
             }
             catalog => copies(catalog, ".dagmar/catalog", "RUN/PATH"),
         };
+
         let secrets = match &self.secrets {
             None => "as set in the pipeline, otherwise in environment variables".to_owned(),
             Some(SecretSource::Environment { prefix, suffix }) => {
@@ -320,11 +327,13 @@ impl Configuration {
             }
             Some(SecretSource::Aws { .. }) => "in AWS Secrets Manager".to_owned(),
         };
+
         let metrics = match &self.tracker {
             Some(Tracker::Named(name)) => format!("in the run log and the tracker `{name}`"),
             Some(Tracker::Server { url, .. }) => format!("in the run log and at {url}"),
             None => "in the run log".to_owned(),
         };
+
         let notifications = match &self.notifier {
             None => "none".to_owned(),
             Some(notifier) => notifier.explain(),

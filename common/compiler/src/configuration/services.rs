@@ -74,6 +74,7 @@ pub(super) fn read(
             return;
         }
     };
+
     // `magnus-config.yaml` has its services under this key.
     if let Some((key, value)) = map.get("defaults") {
         let Some(defaults) = Field { key, value }.map(report) else {
@@ -81,6 +82,7 @@ pub(super) fn read(
         };
         map = defaults;
     }
+
     let fields = Fields::read(map, key_tables::CONFIGURATION, "a configuration", report);
     let service = |names: &[&str], report: &mut Report<'_>| {
         let field = names.iter().find_map(|name| fields.get(name));
@@ -88,6 +90,7 @@ pub(super) fn read(
             .filter(|field| !field.is_empty())
             .and_then(|field| Service::read(field, report))
     };
+
     if let Some(found) = service(
         &["pipeline-executor", "pipeline_executor", "executor"],
         report,
@@ -95,11 +98,13 @@ pub(super) fn read(
         let executor = read_executor(&found, report);
         configuration.executor = configuration.executor.take().or(executor);
     }
+
     if let Some(found) = service(&["run-log-store", "run_log_store"], report) {
         let kinds = &["file-system", "buffered", "chunked-fs", DATABASE];
         let store = read_store(&found, kinds, LOG_FOLDER, ".run_log_store", report);
         configuration.run_log_store = configuration.run_log_store.take().or(store);
     }
+
     if let Some(found) = service(&["catalog"], report) {
         let kinds = &["file-system", DO_NOTHING];
         let store = read_store(&found, kinds, CATALOG_LOCATION, ".catalog", report);
@@ -108,6 +113,7 @@ pub(super) fn read(
             configuration.data_folder = read_data_folder(&found, report);
         }
     }
+
     if let Some(found) = service(&["secrets"], report) {
         let source = secrets::read_source(found.block, report);
         configuration.secrets = configuration.secrets.take().or(source);
@@ -143,6 +149,7 @@ impl<'t> Service<'t> {
                     block,
                 });
             }
+
             let message = format!("`{}` is missing `type`", block.key.value);
             let help = "for example, `type: file-system`";
             report
@@ -150,12 +157,14 @@ impl<'t> Service<'t> {
                 .help(help);
             return None;
         };
+
         let config = fields.non_empty("config");
         let options = if fields.get("config").is_some() {
             config
         } else {
             Some(block)
         };
+
         Some(Service {
             kind: kind.text(report)?,
             options,
@@ -193,6 +202,7 @@ impl<'t> Service<'t> {
                 (format!("unknown {service} type `{kind}`"), help)
             }
         };
+
         report
             .error(DiagnosticCode::Service, self.kind.span, message)
             .help(help);
@@ -205,6 +215,7 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
         let options = plugin::options(service.block, report);
         return plugin::read(service.kind, &options, report).map(Executor::Plugin);
     }
+
     // An `emulator` runs each step in its own process, as Dagmar always does.
     let kinds = [
         "local",
@@ -274,6 +285,7 @@ fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
         report.error(DiagnosticCode::MissingKey, field.key.span, message);
         return None;
     };
+
     let command = match command.value.view() {
         View::List(_) => PatchCommand::Argv(command.texts(report)?),
         _ => PatchCommand::Text(command.text(report)?.value.to_owned()),
@@ -302,12 +314,14 @@ fn read_store(
         location: None,
         target: Some(target),
     };
+
     if plugin::is_plugin(service.kind) {
         let options = plugin::options(service.block, report);
         return Some(with_target(ServiceAddress::Plugin(
             plugin::read(service.kind, &options, report)?.to_string(),
         )));
     }
+
     if service.kind.value == NAMED_STORE
         && let Some(name) = read_service_name(
             service.options(key_tables::NAMED_STORE, report).as_ref(),
@@ -317,6 +331,7 @@ fn read_store(
     {
         return Some(with_target(ServiceAddress::Name(name)));
     }
+
     let kind = service.check_kind(&[kinds, &BUCKET_TYPES].concat(), report)?;
     if BUCKET_TYPES.contains(&kind) {
         let location = Some(read_bucket_url(service, kind, report)?);
@@ -326,6 +341,7 @@ fn read_store(
             target: None,
         });
     }
+
     if kind == DATABASE {
         return read_database(service, report).map(with_target);
     }
@@ -393,6 +409,7 @@ fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracke
     if let Some(name) = read_service_name(options.as_ref(), &["server_url", "autolog"], report) {
         return Some(Tracker::Named(name));
     }
+
     let Some(url) = options
         .as_ref()
         .and_then(|options| options.get("server_url"))
@@ -404,6 +421,7 @@ fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracke
             .help(help);
         return None;
     };
+
     let url = check_http_url(url.text(report)?, "MLflow", report)?;
     let autolog = options.and_then(|options| options.boolean("autolog", report)) == Some(true);
     Some(Tracker::Server { url, autolog })
@@ -423,6 +441,7 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
             failures_only: read_failures_only(when, report)?,
         });
     }
+
     if service.check_kind(&[DO_NOTHING, "webhook"], report)? == DO_NOTHING {
         return None;
     }
@@ -437,6 +456,7 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
             failures_only,
         });
     }
+
     let address = match (url, variable) {
         (_, Some(name)) => ServiceAddress::UrlVariable(name.value.to_owned()),
         (Some(url), None) => ServiceAddress::Url(check_http_url(url, "webhook", report)?),
@@ -449,6 +469,7 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
             return None;
         }
     };
+
     Some(Notifier {
         address,
         failures_only,
@@ -502,6 +523,7 @@ fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) ->
     } else {
         "the URL must start with http:// or https://".to_owned()
     };
+
     let message = format!("invalid {service} URL `{}`", sanitize(url.value));
     report
         .error(DiagnosticCode::Service, url.span, message)
@@ -529,11 +551,13 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
     {
         check_http_url(url, "object store", report)?;
     }
+
     let Some(name) = name else {
         let message = format!("`type: {kind}` requires `bucket`");
         report.error(DiagnosticCode::MissingKey, service.kind.span, message);
         return None;
     };
+
     let prefix = prefix.map(|prefix| format!("/{}", prefix.trim_matches('/')));
     let endpoint = endpoint.map(|endpoint| format!("?endpoint={endpoint}"));
     let scheme = match kind {
@@ -541,6 +565,7 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
         "azure" => "az",
         _ => "s3",
     };
+
     let prefix = prefix.unwrap_or_default();
     let endpoint = endpoint.unwrap_or_default();
     Some(format!("{scheme}://{name}{prefix}{endpoint}"))
@@ -556,6 +581,7 @@ fn read_location(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
             .help(help);
         return None;
     }
+
     let location = location.value.trim_end_matches('/');
     Some(if location.is_empty() {
         "/".to_owned()

@@ -39,6 +39,7 @@ pub(super) fn read(
             None
         }
     };
+
     let cluster = text("cluster", "");
     let task_definition = text("task_definition", "");
     let container = text("container", "dagmar")?;

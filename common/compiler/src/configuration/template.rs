@@ -46,6 +46,7 @@ fn replace<'v>(text: &str, mut value_of: impl FnMut(&str) -> Option<Cow<'v, str>
             rest = text;
             continue;
         }
+
         let (name, length) = match after.strip_prefix('{') {
             Some(inner) => {
                 let name = name_at(inner);
@@ -58,6 +59,7 @@ fn replace<'v>(text: &str, mut value_of: impl FnMut(&str) -> Option<Cow<'v, str>
             }
             None => (name_at(after), name_at(after).len()),
         };
+
         match Some(name)
             .filter(|name| !name.is_empty())
             .and_then(&mut value_of)

@@ -18,6 +18,7 @@ fn read(files: &[&str]) -> Result<Configuration, Vec<String>> {
     if !diagnostics.has_errors() {
         return Ok(configuration);
     }
+
     let line = |diagnostic: &crate::Diagnostic| {
         let help = diagnostic.help.as_deref().unwrap_or_default();
         format!("{} {} ({help})", diagnostic.code, diagnostic.message)
@@ -101,6 +102,7 @@ fn buckets_are_urls_in_the_run_log() {
         locations(text),
         ["s3://b?endpoint=http://localhost:9002", "s3://logs/a/b"]
     );
+
     let text =
         "catalog: {type: gcs, bucket: b}\nrun_log_store: {type: azure, bucket: c, prefix: a}";
     assert_eq!(locations(text), ["gs://b", "az://c/a"]);
@@ -210,6 +212,7 @@ fn an_unused_patch_is_reported() {
     let pipeline = "steps: {load: {command: y}}";
     let found = compile_file("p.yaml", pipeline, None, configuration).diagnostics;
     assert!(!found.has_errors());
+
     let found = found.iter().map(|diagnostic| {
         (
             diagnostic.code,
@@ -238,6 +241,7 @@ steps:
 "
         )
     };
+
     let max_parallel_of =
         |configuration: &str, step_keys: &str| match graph(configuration, &pipeline(step_keys))
             .composites[0]
@@ -246,16 +250,19 @@ steps:
             CompositeMode::Parallel { max_parallel, .. } => max_parallel,
             _ => panic!("expected a parallel step"),
         };
+
     let off = "executor: {type: local, config: {enable_parallel: false}}";
     assert_eq!(max_parallel_of("", ""), None);
     assert_eq!(max_parallel_of(off, ""), Some(1));
     assert_eq!(max_parallel_of(off, "max_parallel: 3"), Some(3));
+
     let slow = "executor: {type: local, overrides: {slow: {enable_parallel: false}}}";
     assert_eq!(max_parallel_of(slow, ""), None);
     assert_eq!(
         max_parallel_of(slow, "overrides: {local: slow, argo: other}"),
         Some(1)
     );
+
     let configuration = Arc::new(read(&[slow]).expect("a valid configuration"));
     let text = pipeline("overrides: {local: fast}");
     let found = compile_file("p.yaml", &text, None, configuration)

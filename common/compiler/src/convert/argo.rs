@@ -128,10 +128,12 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
         .iter()
         .filter_map(|item| comment_out(old, item.entry))
         .collect();
+
     // An alias can point into a group that is commented out as a whole.
     edits.sort_by_key(|edit| edit.range.start);
     edits.dedup_by(|inner, outer| inner.range.start < outer.range.end);
     let new = apply(old, edits);
+
     // An alias may need an anchor in these lines.
     let is_readable = syntax_errors("", &new).is_none();
     for unsupported in remaining {
@@ -146,6 +148,7 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
         } else {
             ""
         };
+
         let occurrences = original_options
             .iter()
             .filter(|item| item.path == unsupported.path);
@@ -155,6 +158,7 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
         let text = format!("`{name}` is not supported{done}: {help}");
         conversion.unresolved.push(ConversionNote { lines, text });
     }
+
     if is_readable {
         conversion.text = new;
     }
@@ -240,6 +244,7 @@ pub fn add_store_placeholder(conversion: &mut Conversion) {
         }
         None => "set `run_log_store: {type: s3, bucket: NAME}`",
     };
+
     conversion.text = apply(old, edit.into_iter().collect());
     let text = format!("steps in containers need a shared store, but none is configured; {help}");
     conversion.unresolved.push(ConversionNote {
@@ -282,12 +287,14 @@ fn move_option(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec
             removed
         };
     }
+
     let value = if old == VOLUMES {
         volumes(text, last.1)
     } else {
         inline_value(text, last.1)
     }?;
     let at = top.0.span.start as usize;
+
     // Before the old entry, so that the two edits never overlap.
     let added = add_before(text, at, &format!("{new}: {value}"))?;
     Some(vec![

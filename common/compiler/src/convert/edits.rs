@@ -130,6 +130,7 @@ pub fn unwrap(text: &str, key: usize, inner: usize) -> Option<Vec<Edit>> {
     {
         return None;
     }
+
     let key_line = line_range(text, key);
     let depth = (inner - line_range(text, inner).start) - (key - key_line.start);
     let range = block_range(text, key);

@@ -122,6 +122,7 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
         // The values come from the environment at run time.
         read_configuration(&files, &placeholders(text))
     };
+
     let unchanged = Conversion {
         text: text.to_owned(),
         ..Conversion::default()
@@ -131,6 +132,7 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
     if syntax_errors(path, &conversion.text).is_some() {
         conversion = unchanged;
     }
+
     let (before, diagnostics) = read(&conversion.text);
     let mut unresolved = notes(&diagnostics);
     if conversion.text != text {
@@ -139,6 +141,7 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
             note.lines.clear();
         }
     }
+
     conversion.unresolved.extend(unresolved);
     conversion.apply_rules(&CONFIGURATION_RULES, &|new| {
         let (after, diagnostics_after) = read(new);
@@ -148,6 +151,7 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
     if before.export_target().is_some() && before.shared_store().is_none() {
         argo::add_store_placeholder(&mut conversion);
     }
+
     for (option, reason) in IGNORED_OPTIONS {
         let mut lines = Vec::new();
         with_root(text, |root| {
@@ -178,6 +182,7 @@ impl Conversion {
             if edits.is_empty() {
                 continue;
             }
+
             let new = apply(&self.text, edits);
             if is_equivalent(&new) {
                 self.text = new;

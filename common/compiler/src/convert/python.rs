@@ -20,6 +20,7 @@ pub fn convert_python(text: &str) -> Conversion {
     let mut at = 0;
     let mut lines = Vec::new();
     let code = blank_non_code(text);
+
     // The names to which the old package is bound.
     let mut packages = Vec::new();
     for (number, line) in (1..).zip(code.split_inclusive('\n')) {
@@ -32,6 +33,7 @@ pub fn convert_python(text: &str) -> Conversion {
                 text,
             })
         };
+
         let verb = first_word(line);
         let mut offset = start + verb.len();
         let rest = code[offset..at].split(';').next().unwrap_or_default();
@@ -54,6 +56,7 @@ pub fn convert_python(text: &str) -> Conversion {
                         unknown.join("`, `")
                     ));
                 }
+
                 if !names.exported.is_empty() {
                     edits.push(names.import_from_dagmar(text, start, offset, module));
                 }
@@ -74,10 +77,12 @@ pub fn convert_python(text: &str) -> Conversion {
                 }
             }
         }
+
         if edits.len() > edits_before {
             lines.push(number);
         }
     }
+
     if !edits.is_empty() {
         let text = "changed imports to `dagmar`".to_owned();
         conversion.translated.push(ConversionNote { lines, text });
@@ -100,6 +105,7 @@ fn import<'a>(
     else {
         return Ok(None);
     };
+
     let new = match (&module[old.len()..], name) {
         (inner @ ("" | ".sdk"), Some(_)) => format!("dagmar{inner}"),
         // The rest of the program refers to the module by its old name.
@@ -111,6 +117,7 @@ fn import<'a>(
             ));
         }
     };
+
     packages.push(name.unwrap_or(old));
     let offset = offset + part.len() - part.trim_start().len();
     Ok(Some(Edit {
@@ -153,6 +160,7 @@ fn strings_and_comments(text: &str) -> Vec<Range<usize>> {
             found.push(start..at);
             continue;
         }
+
         let quote = &rest[..1];
         let triple = quote.repeat(3);
         let quote = if rest.starts_with(&triple) {
@@ -160,6 +168,7 @@ fn strings_and_comments(text: &str) -> Vec<Range<usize>> {
         } else {
             quote
         };
+
         at = start + quote.len();
         while at < text.len() && !text[at..].starts_with(quote) {
             // An unterminated single-quoted string ends with its line.
@@ -195,6 +204,7 @@ impl ImportedNames {
             .strip_prefix("import")
             .unwrap_or_default()
             .trim_start();
+
         // Joining continuation lines preserves their length.
         let before = rest.len() - names.len();
         let names = names.replace("\\\n", "  ").replace("\\\r\n", "   ");
@@ -208,6 +218,7 @@ impl ImportedNames {
                 .trim_end()
                 .len()
         };
+
         let names = names[..end].trim_matches(['(', ')']).split(',');
         let names = names.map(|name| name.split_whitespace().collect::<Vec<_>>().join(" "));
         let names = names.filter(|name| !name.is_empty());
@@ -230,6 +241,7 @@ impl ImportedNames {
                 replacement: new,
             };
         }
+
         let indent = &text[text[..start].rfind('\n').map_or(0, |line| line + 1)..start];
         let indent = indent.trim_start_matches(BYTE_ORDER_MARK);
         let exported = self.exported.join(", ");

@@ -148,6 +148,7 @@ pickler: {type: pickle}
 ";
     assert_eq!(text, expected);
     assert_eq!(translated.len(), 2);
+
     let unresolved = note_texts(&unresolved);
     assert!(
         unresolved

@@ -270,12 +270,14 @@ impl<'a> Report<'a> {
             self.omitted[pending.severity as usize] += 1;
             return;
         }
+
         if !self
             .seen
             .insert((pending.code, pending.span, pending.message.clone()))
         {
             return;
         }
+
         let mut marks = Vec::new();
         marks.extend(pending.span.map(|span| (span, None, true)));
         marks.extend(
@@ -314,12 +316,14 @@ impl<'a> Report<'a> {
             let location = span.map(|span| self.source.location_of(span));
             return (location, excerpts(self.source, marks));
         };
+
         // A coordinator must not open a file that an untrusted text names.
         let text = if self.files.is_some() {
             origin.text()
         } else {
             String::new()
         };
+
         let program = Source::new(&origin.file, &text);
         let line = program.line_range(origin.line);
         let indent = text[line.clone()].len() - text[line.clone()].trim_start().len();
@@ -381,6 +385,7 @@ fn excerpts(source: &Source<'_>, marks: Vec<LabeledSpan>) -> Vec<Excerpt> {
         if bounds.len() > EXCERPT_LINE_BYTES_MAX {
             continue;
         }
+
         // Marks are cut at the end of their first line, so an error in a long mapping marks its
         // start.
         let start = (span.start as usize).min(bounds.end);
@@ -399,6 +404,7 @@ fn excerpts(source: &Source<'_>, marks: Vec<LabeledSpan>) -> Vec<Excerpt> {
                     let shift = old_start - new_start;
                     mark.range = mark.range.start + shift..mark.range.end + shift;
                 }
+
                 excerpt.first_line = first;
                 excerpt.text = source.text[new_start..source.line_range(last).end].to_owned();
                 let range = range.start - new_start..range.end - new_start;

@@ -19,6 +19,7 @@ impl Diagnostics {
         } else {
             Renderer::plain()
         };
+
         let renderer = renderer.decor_style(DecorStyle::Ascii).term_width(WIDTH);
         let mut out = String::new();
         for diagnostic in self.iter().take(SHOWN_MAX) {
@@ -35,6 +36,7 @@ impl Diagnostics {
             out.push_str(&renderer.render(&[group]));
             out.push_str("\n\n");
         }
+
         if let Some(summary) = self.summary() {
             out.push_str(&summary);
             out.push('\n');
@@ -55,6 +57,7 @@ impl Diagnostics {
         if counts.is_empty() {
             return None;
         }
+
         let total = errors + warnings;
         let shown = if total > SHOWN_MAX {
             format!(" ({SHOWN_MAX} shown)")
@@ -113,6 +116,7 @@ impl Diagnostic {
                 group = group.element(origin.char_column(location.column));
             }
         }
+
         match help {
             Some(help) => group.element(Level::HELP.message(help)),
             None => group,

@@ -34,6 +34,7 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
             let Some(name) = parameter::name_after_prefix(prefix, variable, |_| false) else {
                 continue;
             };
+
             // Steps receive strings in quotes.
             let unquoted = ParameterKind::Text
                 .parse_variable(text)
@@ -50,6 +51,7 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
             );
         }
     }
+
     for (name, text) in sources
         .arguments
         .iter()
@@ -73,6 +75,7 @@ fn from_file((file, text): (&str, &str)) -> Option<BTreeMap<String, GivenValue>>
     let source = Source::new(file, text);
     let mut report = Report::new(&source);
     let tree = yaml::load(text, &mut report)?;
+
     // JSON needs no sign in an exponent, whereas YAML reads `1e5` as a string.
     let json: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
     let mut given = BTreeMap::new();

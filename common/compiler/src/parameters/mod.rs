@@ -104,6 +104,7 @@ pub fn initial_values(
             values.insert(parameter.name.as_str().into(), default.clone());
         }
     }
+
     if inputs.file.is_some() {
         sources::from_file(&source, declared, &mut values, &mut report);
     }
@@ -114,6 +115,7 @@ pub fn initial_values(
                 .values
                 .is_some_and(|values| values.contains_key(name))
     };
+
     sources::from_earlier_run(
         inputs.inherited,
         &is_given,
@@ -143,6 +145,7 @@ pub fn initial_values(
             report.error(DiagnosticCode::ParameterType, None, message);
         }
     }
+
     // A parameter with an invalid value is not also reported as missing.
     let had_errors = report.has_errors();
     for parameter in parameters
@@ -161,6 +164,7 @@ pub fn initial_values(
                 .help(help);
         }
     }
+
     let is_valid = !report.has_errors();
     InitialParameters {
         values: is_valid.then(|| values.into_iter().collect()),

@@ -40,6 +40,7 @@ pub(super) fn from_file(
             return;
         }
     };
+
     // JSON needs no sign in an exponent, whereas YAML reads `1e5` as a string.
     let json: Map<String, Json> = serde_json::from_str(source.text).unwrap_or_default();
     for (name, value) in map.iter() {
@@ -48,6 +49,7 @@ pub(super) fn from_file(
             report.error(DiagnosticCode::Declaration, name.span, message);
             continue;
         }
+
         if declared.is_converted(name.value) {
             continue;
         }
@@ -55,6 +57,7 @@ pub(super) fn from_file(
         let Some(found) = exact.or_else(|| to_value(value, report)) else {
             continue;
         };
+
         let typed = read_typed(declared.kind_of(name.value), value, found.clone());
         if let Some(typed) = typed {
             values.insert(name.value.into(), typed);
@@ -84,6 +87,7 @@ pub(super) fn from_earlier_run(
         } else {
             parse_input(kind, recorded.raw_json())
         };
+
         match typed {
             // Checked last, because the conversion can turn any value into a path.
             Some(value) if !named_data(kind, &value).is_empty() => {
@@ -175,6 +179,7 @@ pub(super) fn from_arguments(
                 .help_if(help);
             continue;
         };
+
         if let Some(first) = seen.insert(name, text) {
             let first = sanitize(first);
             let text = sanitize(text);
@@ -182,6 +187,7 @@ pub(super) fn from_arguments(
             report.error(DiagnosticCode::ParameterArgument, None, message);
             continue;
         }
+
         if parameter::is_hidden(name) {
             let message = format!(
                 "-p {}: names that start with `_` are reserved",
@@ -190,6 +196,7 @@ pub(super) fn from_arguments(
             report.error(DiagnosticCode::ParameterArgument, None, message);
             continue;
         }
+
         if declared.is_converted(name) {
             continue;
         }
@@ -221,6 +228,7 @@ pub(super) fn from_program(
                 .help(parameter::NAME_RULE);
             continue;
         }
+
         declared.check_declared(name, report);
         let kind = declared.kind_of(name);
         let value = Value::from_json(json);
@@ -229,6 +237,7 @@ pub(super) fn from_program(
             Json::Number(number) => kind.parse(&number.to_string()),
             _ => None,
         };
+
         match typed {
             Some(typed) => _ = values.insert(name.as_str().into(), typed),
             None => {

@@ -305,6 +305,7 @@ fn a_parameters_file_in_json_is_read_as_json() {
             .1
             .clone()
     };
+
     assert_eq!(value(r#"{"a": 1e5}"#).raw_json(), "1e+5");
     assert_eq!(value(r#"{"a": 1.10}"#).raw_json(), "1.10");
     assert_eq!(
@@ -341,6 +342,7 @@ fn values_are_checked_even_if_the_pipeline_has_errors() {
     let text = "parameters: {n: 4, m: {typ: text}}\nsteps: {a: {typ: stub}}\n";
     let compiled = compile("pipeline.yaml", text);
     assert!(compiled.graph.is_none());
+
     let arguments = ["n=abc".to_owned(), "m=1".to_owned(), "o".to_owned()];
     let sources = ParameterSources {
         arguments: &arguments,
@@ -351,6 +353,7 @@ fn values_are_checked_even_if_the_pipeline_has_errors() {
         .iter()
         .map(|diagnostic| diagnostic.code.as_str())
         .collect();
+
     // Parameters that may be declared in an unreadable part are not reported as undeclared.
     assert_eq!(codes, ["E0131", "E0132"]);
     assert!(compile("pipeline.yaml", "steps: [").declarations.is_none());

@@ -86,6 +86,7 @@ fn violation(root: &Json, schema: &Json, value: &Json, location: &str) -> Option
             return found;
         }
     }
+
     // A mapping with user-defined keys has no `properties`.
     let has_free_keys =
         !schema.contains_key("properties") && schema.contains_key("additionalProperties");

@@ -114,6 +114,7 @@ pub(super) fn references(
         },
         _ => BTreeSet::new(),
     };
+
     if names.is_empty() {
         return Vec::new();
     }
@@ -121,6 +122,7 @@ pub(super) fn references(
     for field in REFERRING_KEYS.iter().filter_map(|key| fields.get(key)) {
         locate(field.value, REFERENCE_DEPTH_MAX, &mut spans);
     }
+
     let located = |name: &str| Spanned {
         value: name.to_owned(),
         span: spans.get(name).copied().unwrap_or(step),

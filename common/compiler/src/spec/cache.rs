@@ -29,6 +29,7 @@ pub(super) fn read(fields: &Fields<'_>, settings: &mut CacheDefaults, report: &m
     let Some(is_traced) = trace.boolean(report) else {
         return;
     };
+
     settings.trace = is_traced;
     // The cache depends on traces, so a step that opts out of tracing leaves both.
     if !is_traced
@@ -58,6 +59,7 @@ pub(super) fn apply(
     if !task.guarantees.at_most_once {
         return warn_of_unkeyed_variables(&task.function, fields, report);
     }
+
     task.cache = None;
     task.trace = true;
     if let Some(cache) = fields.get("cache") {
@@ -83,11 +85,13 @@ fn read_policy(
         }
         _ => return field.reject("true, false or a mapping", report),
     };
+
     let fields = Fields::read(map, key_tables::CACHE, "`cache`", report);
     let mut policy = inherited;
     if let Some(field) = fields.get("ignore_env") {
         read_ignored_variables(field, &mut policy.ignored_variables, report);
     }
+
     if let Some(field) = fields.get("network")
         && let Some(network) = field.text(report)
     {
@@ -103,6 +107,7 @@ fn read_policy(
                 .help(help);
         }
     }
+
     if let Some(field) = fields.get("ttl") {
         policy.ttl = field.duration(report);
     }
@@ -131,6 +136,7 @@ fn read_ignored_variables(field: Field<'_>, patterns: &mut Vec<String>, report: 
                 .help(help);
         }
     }
+
     patterns.sort_unstable();
     patterns.dedup();
     if patterns.len() > IGNORED_VARIABLES_MAX {
@@ -148,6 +154,7 @@ fn warn_of_unkeyed_variables(function: &Function, fields: &Fields<'_>, report: &
         Function::Process(TaskCommand::Argv(argv)) => argv.as_slice(),
         _ => return,
     };
+
     let is_used = |name: &&str| texts.iter().any(|text| expands(text, name));
     let Some(name) = UNKEYED_VARIABLES.into_iter().find(is_used) else {
         return;

@@ -20,12 +20,14 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
             .help(help);
         return Catalog::default();
     }
+
     let Some(map) = field.map(report) else {
         return Catalog::default();
     };
     let fields = Fields::read(map, key_tables::CATALOG, "`catalog`", report);
     let step_dir = fields.text("compute_data_folder", report);
     let configuration = report.configuration.clone();
+
     // The variables of a configuration are already substituted.
     let configured_dir = configuration.data_folder.as_deref().map(Template::escape);
     let base_dir = step_dir
@@ -43,6 +45,7 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
     if get.is_empty() && put.is_empty() {
         return Catalog::default();
     }
+
     let is_optional = optional == Some(true);
     let is_hash_only = store_copy == Some(false);
     Catalog {
@@ -72,12 +75,14 @@ fn read_patterns(field: Field<'_>, base_dir: Option<&str>, report: &mut Report<'
         } else {
             scalar.text
         };
+
         let help = format!("use `{}: [\"{}\"]`", field.key.value, sanitize(example));
         report
             .error(DiagnosticCode::WrongType, field.span(), message)
             .help(help);
         return Vec::new();
     }
+
     let Some(list) = field.list(report) else {
         return Vec::new();
     };
@@ -113,6 +118,7 @@ pub(super) fn read_pattern(
         }
         _ => text.value.to_owned(),
     };
+
     let Err(reason) = PathPattern::validate(&Template(&pattern).filled_with("x")) else {
         return Some(pattern);
     };

@@ -29,6 +29,7 @@ pub(crate) fn read(
         }
         return None;
     };
+
     if kind == Some(Some(CommandType::Notebook)) {
         return notebook::read(field, step, defaults, report);
     }
@@ -42,6 +43,7 @@ pub(crate) fn read(
         }
         _ => {}
     }
+
     let interpreter = step.get("python").filter(|field| names_interpreter(*field));
     for key in interpreter.into_iter().chain(step.get("warm")) {
         let message = format!(
@@ -53,6 +55,7 @@ pub(crate) fn read(
             .error(DiagnosticCode::SynonymousKeys, key.key.span, message)
             .help(help);
     }
+
     let command = read_command(field, &defaults.shell, report)?;
     if let (TaskCommand::Argv(_), Some(shell)) = (&command, step.get("shell")) {
         let message = "`shell` cannot be used when `command` is a list";
@@ -87,6 +90,7 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
         "notebook" => return Some(CommandType::Notebook),
         _ => {}
     }
+
     if key_tables::PLANNED_COMMAND_TYPES.contains(&name) {
         let message = format!("`command_type: {name}` is not supported yet");
         let help = "expected one of: shell, python, notebook";
@@ -95,6 +99,7 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
             .help(help);
         return None;
     }
+
     let message = format!("unknown command type `{}`", sanitize(name));
     let known = key_tables::PLANNED_COMMAND_TYPES
         .iter()
@@ -168,6 +173,7 @@ fn read_function(
             "use `module.function`, or set `command_type: shell` for a shell command",
         ),
     };
+
     if !is_function || path.len() > COMMAND_ARGUMENT_BYTES_MAX {
         let message = format!("invalid Python function `{}`", sanitize(path));
         report
@@ -175,10 +181,12 @@ fn read_function(
             .help(help);
         return None;
     }
+
     if let Some(shell) = step.get("shell") {
         let message = "`shell` cannot be used with a Python function";
         report.error(DiagnosticCode::SynonymousKeys, shell.key.span, message);
     }
+
     // Magnus's lambdas set parameters by returning a dictionary.
     if kind == CommandType::Lambda && defaults.conversion == ValueConversion::Text {
         let defaults = Defaults {
@@ -244,6 +252,7 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                     }
                 }
             }
+
             if list.is_empty() || is_valid && argv[0].is_empty() {
                 reject(
                     field.span(),
@@ -252,6 +261,7 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                 );
                 return None;
             }
+
             let bytes: usize = argv.iter().map(String::len).sum();
             if bytes > COMMAND_BYTES_MAX {
                 let message =

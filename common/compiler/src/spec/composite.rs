@@ -35,6 +35,7 @@ pub(super) fn read<'t>(step: &CompositeReader<'_, 't>, report: &mut Report<'_>) 
         "conditional" => step.conditional(report),
         _ => step.read_loop(report),
     };
+
     let fail_fast = step.fields.boolean("fail_fast", report);
     match read {
         Some((mode, branches)) => {
@@ -142,6 +143,7 @@ impl<'t> CompositeReader<'_, 't> {
                     .help("remove one of them");
                 return None;
             }
+
             let parameter = read_parameter_name(from, report)?.value.to_owned();
             let data_folder = report.configuration.data_folder.clone();
             let secrets = self.defaults.secrets.clone();
@@ -158,6 +160,7 @@ impl<'t> CompositeReader<'_, 't> {
             };
             return Some((mode, Vec::new()));
         }
+
         let name = self.required("use", report)?.text(report)?;
         let arguments = self.arguments(report);
         let sections = self.defaults.sections;
@@ -174,11 +177,13 @@ impl<'t> CompositeReader<'_, 't> {
                 .help(help);
             return None;
         };
+
         if self.defaults.section_stack.contains(&key.value) {
             let message = format!("section `{}` uses itself", sanitize(key.value));
             report.error(DiagnosticCode::Cycle, name.span, message);
             return None;
         }
+
         let mut defaults = self.defaults.clone();
         defaults.section_stack.push(key.value);
         let body = CompositeReader {
@@ -208,6 +213,7 @@ impl<'t> CompositeReader<'_, 't> {
                 body: body?,
             });
         }
+
         Some((
             ModeSpec::Conditional {
                 parameter,
@@ -281,6 +287,7 @@ impl<'t> CompositeReader<'_, 't> {
             report.error(DiagnosticCode::Empty, field.key.span, "`branches` is empty");
             return None;
         }
+
         let mut branches = Some(Vec::with_capacity(map.len()));
         for (name, value) in map.iter().filter(|(name, _)| !name.value.starts_with("x-")) {
             if check_step_name(name.value).is_err() {
@@ -330,6 +337,7 @@ fn reject_ambiguous_branches(
         if !is_read || first.value == name.value {
             continue;
         }
+
         let first_name = sanitize(first.value);
         let second_name = sanitize(name.value);
         let message = format!("branches `{first_name}` and `{second_name}` match the same value");

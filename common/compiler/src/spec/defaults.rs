@@ -73,6 +73,7 @@ impl Defaults<'_> {
         {
             merged.environment.working_dir = Some(path);
         }
+
         if let Some(field) = fields.get("container") {
             merged.environment.container = read_image(field, report);
         }
@@ -83,30 +84,35 @@ impl Defaults<'_> {
                 _ => (read_path(field, report).or(merged.python), None),
             };
         }
+
         if let Some(names) = fields
             .get("import_as")
             .and_then(|field| read_names(field, report))
         {
             merged.import_as = names;
         }
+
         if let Some(warm) = fields
             .get("warm")
             .and_then(|field| read_warm(field, report))
         {
             merged.cold_start = !warm;
         }
+
         if let Some(converts) = fields
             .get("convert_values")
             .and_then(|field| field.boolean(report))
         {
             merged.conversion = ValueConversion::from_key(Some(converts));
         }
+
         if let Some(shell) = fields
             .get("shell")
             .and_then(|field| read_shell(field, report))
         {
             merged.shell = shell;
         }
+
         if let Some(field) = fields.get("pool") {
             merged.pool = retry_and_limits::read_pool_name(field, "pool", report);
         }
@@ -132,6 +138,7 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
                 .help(help);
             continue;
         }
+
         let text = match value.view() {
             View::Scalar(scalar) if scalar.text.contains('\0') => {
                 let message = format!("`{}` contains a NUL character", sanitize(name.value));
@@ -147,11 +154,13 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
                 continue;
             }
         };
+
         match env.binary_search_by(|(existing, _)| existing.as_str().cmp(name.value)) {
             Ok(index) => env[index].1 = text,
             Err(index) => env.insert(index, (name.value.to_owned(), text)),
         }
     }
+
     let bytes: usize = env
         .iter()
         .map(|(name, value)| name.len() + value.len())
@@ -182,6 +191,7 @@ fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     {
         return None;
     }
+
     let image = field.text(report)?;
     if !is_image(image.value) {
         let message = format!("invalid image name `{}`", sanitize(image.value));
@@ -249,6 +259,7 @@ fn read_shell(field: Field<'_>, report: &mut Report<'_>) -> Option<Shell> {
         }
         return Some(Shell::Custom(argv));
     }
+
     let name = field.text(report)?;
     match name.value {
         "sh" => Some(Shell::Sh),

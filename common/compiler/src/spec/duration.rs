@@ -17,6 +17,7 @@ impl Field<'_> {
             View::Scalar(scalar) if !scalar.is_null() => Span::parse(scalar.text),
             _ => None,
         };
+
         let key = self.key.value;
         let message = match parsed {
             Some(span) if span > Span(0) && span <= TIME_LIMIT_MAX => return Some(span),
@@ -33,6 +34,7 @@ impl Field<'_> {
                 describe_value(self.value)
             ),
         };
+
         let help = "for example, `90s`, `5m`, `2h`, `1d` or `500ms`; a plain number means seconds";
         report
             .error(DiagnosticCode::Duration, self.span(), message)

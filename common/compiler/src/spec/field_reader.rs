@@ -156,6 +156,7 @@ impl<'t> Field<'t> {
             View::Scalar(scalar) => scalar.unsigned(),
             View::List(_) | View::Map(_) => None,
         };
+
         if let Some(number) = number.filter(|number| (min..=max).contains(number)) {
             return Some(number);
         }

@@ -110,6 +110,7 @@ pub(super) fn check(scalar: Scalar<'_>, usage: Usage, report: &mut Report<'_>) {
             Usage::Argument => "; `command` must be a string for a shell to expand variables",
             Usage::Value => "; only `command` is expanded by a shell, so do this there",
         };
+
         // Escapes and folded lines make the value differ from its source.
         let start = scalar.span.start as usize;
         let written = report.source.text.get(start..scalar.span.end as usize);
@@ -140,6 +141,7 @@ fn templates(line: &str) -> impl Iterator<Item = (&str, String)> {
             if is_sed_pattern(before) {
                 return None;
             }
+
             if before.ends_with('$')
                 && let Some(advice) = value_advice(ACTIONS_VALUES, expression)
             {

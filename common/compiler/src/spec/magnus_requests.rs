@@ -45,6 +45,7 @@ pub(super) fn read(
     let Function::Process(command) = function else {
         return ImplicitRequests::default();
     };
+
     let working_dir = Path::new(environment.working_dir.as_deref().unwrap_or_default());
     let python_path = environment
         .env
@@ -67,12 +68,14 @@ pub(super) fn read(
         }
         _ => None,
     };
+
     let Some(first) = first else {
         return ImplicitRequests::default();
     };
     if let Some(cached) = report.implicit_requests.get(&first) {
         return cached.clone();
     }
+
     let mut requests = ImplicitRequests::default();
     let mut seen = BTreeSet::from([first.clone()]);
     let mut queue = VecDeque::from([first.clone()]);
@@ -90,6 +93,7 @@ pub(super) fn read(
                 .replace("\\n", "\n")
                 .replace('"', "\n");
         }
+
         requests.add(&text, source);
         for name in imports(&text) {
             let found = match name.strip_prefix('.') {
@@ -130,6 +134,7 @@ impl ImplicitRequests {
                 }
             }
         }
+
         let patterns = calls(text, "get_from_catalog", "name");
         let patterns = patterns.into_iter().map(|pattern| pattern.unwrap_or("**"));
         self.files.extend(
@@ -183,6 +188,7 @@ fn imports(text: &str) -> Vec<String> {
                 .filter_map(|name| name.split_whitespace().next());
             names.map(|name| format!("{prefix}{name}")).collect()
         };
+
         if let Some(names) = rest.strip_prefix("import ") {
             found.extend(first_words(names.lines().next().unwrap_or_default(), ""));
         } else if let Some((module, rest)) = rest
@@ -266,6 +272,7 @@ mod tests {
             &[],
         );
         check("forget_secret('A')", &[], &[]);
+
         // A computed name or pattern can be anything.
         check("get_from_catalog(f'{x}.csv')", &[], &["**"]);
         check("get_from_catalog('a' + x)", &[], &["**"]);

@@ -40,11 +40,13 @@ pub(super) fn read<'t>(
             name.map(|name| ItemSource::Parameter(name.value.to_owned()))
         }
     };
+
     let iterate_as = if matrix.is_some() && batch.is_none() {
         fields.get("iterate_as")
     } else {
         map.required("iterate_as", report)
     };
+
     let iterate_as = iterate_as.and_then(|field| read_parameter_name(field, report));
     let iterate_as = iterate_as.map(|name| name.value.to_owned());
     let glob = fields
@@ -52,6 +54,7 @@ pub(super) fn read<'t>(
         .and_then(|glob| check_glob(glob, report));
     let batch = batch.and_then(|field| field.unsigned(1, u32::MAX.into(), report));
     let batch = batch.map(|size| size as u32);
+
     // After an error in one of the optional keys, the errors in the branch are still reported.
     Some((
         MapItems {
@@ -74,6 +77,7 @@ fn read_matrix<'t>(
         report.error(DiagnosticCode::Empty, matrix.key.span, "`matrix` is empty");
         return None;
     }
+
     let dimensions = keys.iter().map(|(key, value)| {
         let is_name = check_parameter_name(key, report);
         let values = read_values(Field { key, value }, sources, report)?;
@@ -82,6 +86,7 @@ fn read_matrix<'t>(
             values,
         })
     });
+
     // All keys are read, so that all errors are reported.
     dimensions.collect::<Vec<_>>().into_iter().collect()
 }
@@ -157,6 +162,7 @@ pub(super) fn read_allowance(
         }
         return None;
     };
+
     let max = match field.value.view() {
         View::Invalid => return None,
         View::Scalar(scalar) if scalar.text == "all" => Some(None),
@@ -166,11 +172,13 @@ pub(super) fn read_allowance(
             .map(Some),
         View::List(_) | View::Map(_) => None,
     };
+
     if max.is_none() {
         let found = describe_value(field.value);
         let message = format!("`allow_failures` must be a number of items or `all`, found {found}");
         report.error(DiagnosticCode::Number, field.span(), message);
     }
+
     let name = name.and_then(|field| read_parameter_name(field, report));
     let name = name.map_or(FailureAllowance::DEFAULT_FAILURES_AS, |name| name.value);
     Some(FailureAllowance {

@@ -31,6 +31,7 @@ pub(crate) fn read(
             .help(help);
         return None;
     };
+
     let mut text = |key: &str| step.text(key, report);
     let output = text("notebook_output_path");
     let tag = text("output_cell_tag");
@@ -38,6 +39,7 @@ pub(crate) fn read(
         || format!("{stem}_out{SUFFIX}"),
         |configured| configured.value.into(),
     );
+
     // The executed notebook is stored like any other artifact.
     if let Err(reason) = PathPattern::validate(&output_path) {
         let message = format!(
@@ -48,6 +50,7 @@ pub(crate) fn read(
         report.error(DiagnosticCode::CatalogPath, span, message);
         return None;
     }
+
     Some(Function::Process(TaskCommand::Notebook(Notebook {
         path: format!("{stem}{SUFFIX}"),
         output_path,

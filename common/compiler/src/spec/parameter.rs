@@ -110,6 +110,7 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
                 .warning(DiagnosticCode::HiddenParameter, name.span, message)
                 .help(help);
         }
+
         parameters.extend(match value.view() {
             View::Map(map) if is_declaration(map) || is_misspelled(map) => {
                 read_declaration(name, map, report)
@@ -191,6 +192,7 @@ fn read_declaration<'t>(
         None if fields.has_misspelling_of("default") => return None,
         None => None,
     };
+
     let choices = fields
         .get("choices")
         .map_or(Some(Vec::new()), |it| read_choices(it, report))?;
@@ -205,6 +207,7 @@ fn read_declaration<'t>(
                 .unwrap_or_default()
         }
     };
+
     let choices = choices.into_iter().map(|(yaml, value)| {
         let typed = read_typed(kind, yaml, value).filter(|_| !kind.is_data());
         if typed.is_none() {
@@ -238,6 +241,7 @@ fn read_declaration<'t>(
                 report.error(DiagnosticCode::ParameterType, field.span(), message);
                 return None;
             }
+
             if let Some(message) = typed
                 .as_ref()
                 .and_then(|value| check_choice(&choices, value))
@@ -250,6 +254,7 @@ fn read_declaration<'t>(
         }
         None => None,
     };
+
     let description = fields.text("description", report);
     Some(ParameterSpec {
         name,
@@ -281,6 +286,7 @@ pub(crate) fn check_choice(choices: &[Value], value: &Value) -> Option<String> {
         choice == value
             || may_differ_in_form && number(choice).is_some() && number(choice) == number(value)
     };
+
     if choices.is_empty() || choices.iter().any(is_same) {
         return None;
     }

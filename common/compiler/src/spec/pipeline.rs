@@ -25,6 +25,7 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
             return None;
         }
     };
+
     if top
         .iter()
         .all(|(key, _)| key_tables::CONFIGURATION.has(key.value))
@@ -36,6 +37,7 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
             .help(help);
         return None;
     }
+
     let Some((key, value)) = top.get("dag") else {
         let fields = Fields::read(top, key_tables::PIPELINE, "a pipeline", report);
         let start = SourceSpan {
@@ -44,6 +46,7 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
         };
         return read_pipeline(start, &fields, fields.get("parameters"), false, report);
     };
+
     warn_beside_dag(top, report);
     let map = Field { key, value }.map(report)?;
     let fields = Fields::read(map, key_tables::PIPELINE, "`dag`", report);
@@ -111,6 +114,7 @@ fn read_pipeline<'t>(
             ..Defaults::default()
         }
     };
+
     let own_secrets = fields.get("secrets");
     if let Some(own_secrets) = own_secrets.filter(|_| report.is_dynamic) {
         let message = "a generated section cannot set its own secrets provider";
@@ -119,6 +123,7 @@ fn read_pipeline<'t>(
             .error(DiagnosticCode::UnknownKey, own_secrets.key.span, message)
             .help(help);
     }
+
     let own_secrets = own_secrets.and_then(|field| secrets::read_source(field, report));
     let secrets = report
         .configuration
@@ -160,6 +165,7 @@ pub(crate) fn read_section<'t>(
         }
         return None;
     };
+
     let map = match field.value.view() {
         View::Map(map) if !map.is_empty() => map,
         View::List(_) => {
@@ -180,6 +186,7 @@ pub(crate) fn read_section<'t>(
         }
         View::Scalar(_) | View::Invalid => return field.reject("a mapping", report),
     };
+
     if !report.charge_steps(map.len()) {
         let max = PIPELINE_STEPS_MAX;
         let message = format!(
@@ -188,6 +195,7 @@ pub(crate) fn read_section<'t>(
         report.error(DiagnosticCode::TooLarge, field.key.span, message);
         return None;
     }
+
     let mut steps = Vec::with_capacity(map.len());
     for (name, value) in map.iter() {
         if name.value.starts_with("x-") {
@@ -197,6 +205,7 @@ pub(crate) fn read_section<'t>(
         check_name(name, report);
         steps.push(step::read(name, value, defaults, report));
     }
+
     confusables::check(steps.iter().map(|step| step.name), report);
     Some(SectionSpec {
         span: field.key.span,
@@ -249,6 +258,7 @@ fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
             )
         }
     };
+
     report
         .error(DiagnosticCode::StepName, name.span, message)
         .help_if(help);
@@ -268,6 +278,7 @@ fn warn_beside_dag(top: Map<'_>, report: &mut Report<'_>) {
             Some(suggestion) => format!("did you mean `{suggestion}`?"),
             None => continue,
         };
+
         let message = format!("`{}` is ignored outside `dag`", sanitize(name));
         report
             .warning(DiagnosticCode::KeyOutsideDag, key.span, message)

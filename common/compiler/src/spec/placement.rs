@@ -32,6 +32,7 @@ pub(crate) fn read(step: &Fields<'_>, placement: &mut Placement, report: &mut Re
     if let Some(priority) = step.get("priority") {
         placement.priority = read_priority(priority, report).unwrap_or_default();
     }
+
     let entries = placement.requires.len() + placement.amounts.len();
     if let Some(field) = step.get("requires").or(step.get("resources"))
         && entries > PLACEMENT_ENTRIES_MAX
@@ -59,6 +60,7 @@ pub(crate) fn read_amounts(
             _ if !check_resource_name(field, report) => continue,
             _ => field.unsigned(0, u64::from(u32::MAX), report),
         };
+
         // An amount of zero is not a requirement.
         let Some(amount) = amount.filter(|amount| *amount > 0) else {
             continue;
@@ -81,6 +83,7 @@ fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
             .help(help);
         return false;
     }
+
     if !is_resource_name(name) {
         let message = format!("invalid resource name `{}`", sanitize(name));
         report
@@ -101,6 +104,7 @@ fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>)
     else {
         return;
     };
+
     if available < amount {
         let requested = format_amount(name, amount);
         let available = format_amount(name, available);
@@ -118,6 +122,7 @@ fn read_memory(field: Field<'_>, report: &mut Report<'_>) -> Option<u64> {
         View::Scalar(scalar) => parse_bytes(scalar.text),
         View::List(_) | View::Map(_) => None,
     };
+
     if bytes.is_none() {
         let found = describe_value(field.value);
         let message = format!("`memory` must be a size such as `4GB`, found {found}");
@@ -164,6 +169,7 @@ fn read_labels(field: Field<'_>, placement: &mut Placement, report: &mut Report<
                 .help(RESOURCE_NAME_RULE);
             continue;
         }
+
         placement
             .requires
             .push((key.value.to_owned(), text.value.to_owned()));

@@ -20,6 +20,7 @@ pub(crate) fn options<'t>(block: Field<'t>, report: &mut Report<'_>) -> Vec<Fiel
             .map(|(key, value)| Field { key, value })
             .collect::<Vec<_>>()
     };
+
     let mut options = fields(block);
     let config = options
         .iter()

@@ -29,12 +29,14 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
         }
         environment.version = version.value.to_owned();
     }
+
     if let Some(field) = fields.get("requirements") {
         match field.value.view() {
             View::List(_) => environment.packages = field.texts(report)?,
             _ => environment.requirements = read_path(field, report)?,
         }
     }
+
     if let Some(field) = fields.get("lockfile") {
         environment.lockfile = read_path(field, report)?;
         let name = environment.lockfile.rsplit('/').next().unwrap_or_default();
@@ -46,6 +48,7 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
                 .help(help);
             return None;
         }
+
         if let Some(other) = fields.get("requirements") {
             let message = "`requirements` and `lockfile` cannot be combined";
             let help = "remove `requirements`: the lockfile already lists all packages";

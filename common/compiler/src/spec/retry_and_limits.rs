@@ -24,6 +24,7 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
             .note(mutex.key.span, "is a pool with one slot")
             .help("remove one of them");
     }
+
     let mut task = Task {
         mutex,
         ..Task::default()
@@ -41,12 +42,14 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
             task.max_attempts = number;
         }
     }
+
     if let Some(limit) = step.either("timeout", "max_time", report) {
         task.time_limit = limit.duration(report);
     }
     if let Some(resources) = step.get("resources") {
         read_resources(resources, &mut task, report);
     }
+
     placement::read(step, &mut task.placement, report);
     let exclusive = step.boolean("exclusive", report);
     let idempotent = step.boolean("idempotent", report);
@@ -83,6 +86,7 @@ fn read_retry<'t>(retry: Field<'t>, task: &mut Task, report: &mut Report<'_>) ->
         task.max_attempts = read_attempts(retry, report).unwrap_or(1);
         return Some(retry);
     }
+
     let View::Map(map) = retry.value.view() else {
         return retry.reject("a number or a mapping", report);
     };
@@ -135,6 +139,7 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
             max: BACKOFF_CAP_DEFAULT.max(initial),
         });
     };
+
     let fields = Fields::read(map, key_tables::BACKOFF, "`backoff`", report);
     let Some(initial) = fields.get("first") else {
         let message = "`backoff` is missing `first`, the delay before the second attempt";
@@ -143,6 +148,7 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
         }
         return None;
     };
+
     let initial = initial.duration(report);
     let Some(field) = fields.get("most") else {
         return initial.map(|initial| Backoff {
@@ -150,6 +156,7 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
             max: BACKOFF_CAP_DEFAULT.max(initial),
         });
     };
+
     let max = field.duration(report)?;
     let initial = initial?;
     if max < initial {
@@ -167,11 +174,13 @@ fn read_resources(field: Field<'_>, task: &mut Task, report: &mut Report<'_>) {
     let Some(cpus) = fields.get("cpus") else {
         return;
     };
+
     let millis = match cpus.value.view() {
         View::Invalid => return,
         View::Scalar(scalar) => parse_cpus(scalar.text),
         View::List(_) | View::Map(_) => None,
     };
+
     match millis {
         Some(millis) if (1..=TASK_CPUS_MAX * 1_000).contains(&millis) => {
             task.resources.cpu_millis = millis;

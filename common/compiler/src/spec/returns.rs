@@ -73,6 +73,7 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
             .text(report)
             .map(|name| (name, Return::named(name.value)));
     };
+
     let fields = Fields::read(map, key_tables::RETURN, "`returns`", report);
     let kind = fields
         .get("kind")
@@ -87,6 +88,7 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
         }
         return None;
     };
+
     let declared_type = match fields.get("type") {
         Some(field) if kind == Some(ReturnKind::Object) => {
             let message = "`type` cannot be combined with `kind: object`";
@@ -104,6 +106,7 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
         }
         None => ParameterKind::Any,
     };
+
     let name = name.text(report)?;
     Some((
         name,
@@ -126,6 +129,7 @@ fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
     if let Some(known) = known.into_iter().find(|known| known.as_str() == kind.value) {
         return Some(known);
     }
+
     let message = format!("unknown kind `{}`", sanitize(kind.value));
     let help = did_you_mean(kind.value, known.map(ReturnKind::as_str));
     let help = help.unwrap_or_else(|| "omit `kind` to pass on any value".to_owned());

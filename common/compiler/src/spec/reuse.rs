@@ -18,6 +18,7 @@ pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
             .help(help);
         return;
     }
+
     let (key, help) = match task.mutex {
         Some(_) => (
             "mutex",
@@ -29,6 +30,7 @@ pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
             "remove `reuse`, so that each attempt has a process of its own, or remove `exclusive`",
         ),
     };
+
     if let Some(conflict) = fields.get(key).filter(|_| task.guarantees.exclusive) {
         let message = format!("`reuse` cannot be combined with `{key}`");
         report
@@ -49,6 +51,7 @@ pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut
     else {
         return;
     };
+
     // An export has one notice for all of its steps.
     if report.configuration.export_target().is_some() {
         return;
@@ -58,6 +61,7 @@ pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut
         (None, Some(_)) => "`reuse` has no effect in a container",
         (None, None) => return,
     };
+
     let help = "each attempt starts a new process; use `batch` on the map to do more work in each";
     report
         .warning(DiagnosticCode::IneffectiveReuse, reuse.key.span, message)

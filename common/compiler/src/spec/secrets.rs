@@ -29,6 +29,7 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
         .text(report) else {
             continue;
         };
+
         if !is_env_name(name.value) {
             let message = format!("invalid secret name `{}`", sanitize(name.value));
             let help = "use a valid environment variable name, such as `API_TOKEN`";
@@ -39,6 +40,7 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
         }
         names.push(name.value.to_owned());
     }
+
     names.sort();
     names.dedup();
     names
@@ -79,6 +81,7 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             .help(help);
         return None;
     }
+
     let map = field.map(report)?;
     if let Some((_, value)) = map.get("type")
         && let View::Scalar(scalar) = value.view()
@@ -91,6 +94,7 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         let options = plugin::options(field, report);
         return plugin::read(kind, &options, report).map(SecretSource::Plugin);
     }
+
     let outer = Fields::read(map, key_tables::SECRETS, "`secrets`", report);
     let inner = match outer.get("config") {
         Some(config) => Fields::read(config.map(report)?, key_tables::SECRETS, "`config`", report),
@@ -108,6 +112,7 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         }
         return None;
     };
+
     let kind = kind.text(report)?;
     let mut text = |key: &str| {
         let field = inner.get(key).or(outer.get(key));
@@ -115,6 +120,7 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             .and_then(|field| field.text(report))
             .map(|text| text.value.to_owned())
     };
+
     match kind.value {
         "env" | "env-secrets" | "env-secrets-manager" | "do-nothing" => {
             let prefix = text("prefix");

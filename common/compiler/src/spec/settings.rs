@@ -44,6 +44,7 @@ pub(super) fn read(
         }
         return PipelineSettings::default();
     }
+
     // A file that also runs on its own is only a group of steps inside another pipeline.
     if report.files.as_ref().is_some_and(|files| files.is_nested()) {
         return PipelineSettings::default();
@@ -96,6 +97,7 @@ fn check_bound_parameter(parameter: &ParameterSpec<'_>, report: &mut Report<'_>)
     } else {
         return;
     };
+
     let (source, help) = if is_of_schedule {
         ("on.schedule", "declare it as `{type: datetime}`")
     } else {
@@ -104,6 +106,7 @@ fn check_bound_parameter(parameter: &ParameterSpec<'_>, report: &mut Report<'_>)
             "remove the declaration; `partition` declares the parameter",
         )
     };
+
     let message = format!(
         "parameter {} gets its value from `{source}`, so it cannot {conflict}",
         name.value
@@ -130,6 +133,7 @@ fn partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitionin
             return None;
         }
     };
+
     let fields = Fields::read(
         entry.map(report)?,
         key_tables::PARTITION,
@@ -187,6 +191,7 @@ fn first_partition(
             "for example, `from: 2026-06-01`".to_owned(),
         ),
     };
+
     report
         .error(DiagnosticCode::Partition, from.span, message)
         .help(help);
@@ -230,6 +235,7 @@ fn schedule_trigger(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedul
             .help(EXAMPLE);
         return None;
     }
+
     let cron = cron.value.split_whitespace().collect::<Vec<_>>().join(" ");
     Some(ScheduleTrigger {
         cron,
@@ -253,6 +259,7 @@ fn upstream(field: Field<'_>, pipeline: &str, report: &mut Report<'_>) -> Vec<St
         }
         names.push(name);
     }
+
     names.sort();
     names.dedup();
     names
@@ -276,6 +283,7 @@ fn object_trigger(
             "`every` must be at least 1s",
         );
     }
+
     let url = url?;
     let path = OBJECT_SCHEMES
         .iter()
@@ -290,6 +298,7 @@ fn object_trigger(
             .help(EXAMPLE);
         return None;
     }
+
     let placeholder = partition.map(|name| format!("${{{name}}}"));
     let rest = placeholder
         .as_ref()
@@ -305,11 +314,13 @@ fn object_trigger(
                 Some("remove it; each run gets the URL of its object as `$object`".to_owned()),
             ),
         };
+
         report
             .error(DiagnosticCode::Trigger, url.span, message)
             .help_if(help);
         return None;
     }
+
     Some(ObjectTrigger {
         url: url.value.to_owned(),
         poll_interval,

@@ -35,6 +35,7 @@ pub(crate) fn read<'t>(
         }
         return StepSpec::new(name, StepKind::Invalid);
     };
+
     // The type is looked up first, because it decides which keys are allowed.
     let kind = map.get("type");
     let kind = kind.map_or(Some("task"), |(key, value)| {
@@ -49,6 +50,7 @@ pub(crate) fn read<'t>(
             .filter(|_| is_read)
             .and_then(|field| field.text(report))
     };
+
     let mut step = StepSpec {
         name,
         description: read_description(&fields, report),
@@ -103,6 +105,7 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> 
     } else {
         kind.value
     };
+
     if let Some(known) = key_tables::TYPES.iter().find(|known| **known == name) {
         return Some(known);
     }
@@ -203,6 +206,7 @@ fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
             .help(help);
         return needs;
     }
+
     let Some(list) = field.list(report) else {
         return needs;
     };
@@ -254,6 +258,7 @@ pub(super) fn read_task<'t>(
     let Some(function) = command::read(name, fields, &settings, report) else {
         return StepKind::Invalid;
     };
+
     let requests = magnus_requests::read(&function, &settings, report);
     catalog.requested = requests
         .files
@@ -264,12 +269,14 @@ pub(super) fn read_task<'t>(
     if let Function::Process(TaskCommand::Notebook(notebook)) = &function {
         catalog.put.push(Template::escape(&notebook.output_path));
     }
+
     returns::check_objects(&returns, fields.get("returns"), &function, report);
     let patterns = |key: &str, report: &mut Report<'_>| {
         fields
             .get(key)
             .map_or_else(Vec::new, |field| catalog::patterns(field, report))
     };
+
     let mut environment = settings.environment;
     // A container uses the Python of its image.
     environment
@@ -291,6 +298,7 @@ pub(super) fn read_task<'t>(
     if settings.is_resident {
         reuse::check(&task, fields, report);
     }
+
     // A poll asks about the present, so it never takes the pipeline's `cache`.
     if task.poll.is_none() {
         cache::apply(settings.caching, fields, &mut task, report);

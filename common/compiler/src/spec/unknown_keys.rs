@@ -30,6 +30,7 @@ impl Suggestion {
             return Some(Suggestion::Foreign(entry));
         }
         let similar = nearest(name, keys.names());
+
         // `branches` in a map is more likely a misspelt `branch` than a misplaced key.
         let is_required = |name: &&str| {
             keys.get(name)
@@ -48,6 +49,7 @@ impl Suggestion {
                 .iter()
                 .any(|it| keys.includes(it))
         };
+
         if !is_outline(keys) {
             return None;
         }
@@ -106,6 +108,7 @@ pub(super) fn reject(key: Spanned<&str>, keys: &Keys, owner: &str, report: &mut 
             .help_if(help);
         return;
     }
+
     if keys.allows_unknown {
         return;
     }
@@ -114,6 +117,7 @@ pub(super) fn reject(key: Spanned<&str>, keys: &Keys, owner: &str, report: &mut 
         report.error(DiagnosticCode::UnknownKey, key.span, message);
         return;
     }
+
     let help = match Suggestion::find(name, keys) {
         Some(suggestion) => {
             report.lacks_edges |= suggestion
@@ -129,6 +133,7 @@ pub(super) fn reject(key: Spanned<&str>, keys: &Keys, owner: &str, report: &mut 
             )
         }
     };
+
     report
         .error(DiagnosticCode::UnknownKey, key.span, message)
         .help(help);

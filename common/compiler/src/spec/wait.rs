@@ -49,6 +49,7 @@ fn read_show(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {
             .into_iter()
             .collect();
     }
+
     let patterns = catalog::patterns(field, report);
     if patterns.len() > SHOWN_FILES_MAX {
         let count = patterns.len();
@@ -80,6 +81,7 @@ pub(super) fn read_wait<'t>(
         }
         return StepKind::Invalid;
     };
+
     let event_key = event.key.value;
     for key in fields
         .all()
@@ -99,6 +101,7 @@ pub(super) fn read_wait<'t>(
             .error(DiagnosticCode::SynonymousKeys, key.span, message)
             .help(help);
     }
+
     let wait = match event_key {
         "for" => event.duration(report).map(Wait::Duration),
         "at" => read_time(event, report),
@@ -135,6 +138,7 @@ pub(super) fn read_run<'t>(
         }
         return StepKind::Invalid;
     };
+
     let Some(pipeline) = field.text(report) else {
         return StepKind::Invalid;
     };
@@ -150,6 +154,7 @@ pub(super) fn read_run<'t>(
             .help(help);
         return StepKind::Invalid;
     }
+
     StepKind::Wait(Box::new(Wait::Run {
         pipeline: pipeline.value.to_owned(),
         arguments,

@@ -84,6 +84,7 @@ fn nested_files_and_generated_sections_inherit_the_settings() {
             trace: false
         }
     );
+
     let section = compile_section(
         &Value::text(steps),
         Default::default(),

@@ -25,6 +25,7 @@ fn branches_keep_their_names_and_order() {
     assert!(graph.composites[0].fail_fast);
     assert_eq!(graph.path(SectionNo(1), NodeNo(0), &[0]), "p.right side.a");
     assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[]), "p.left.a");
+
     let CompositeMode::Parallel {
         branches,
         max_parallel,
@@ -43,6 +44,7 @@ fn a_map_can_reduce_its_lists() {
              branch: {{steps: {{a: {{command: ls}}}}}}\n    reducer: {reducer}\n"
         )
     };
+
     for reducer in [
         "max",
         "statistics.mean",
@@ -60,6 +62,7 @@ fn a_map_can_reduce_its_lists() {
             (reducer.trim_matches('\''), true)
         );
     }
+
     check(
         &map("max of them"),
         &[
@@ -82,6 +85,7 @@ fn a_conditional_has_a_default() {
     else {
         panic!()
     };
+
     let names: Vec<&str> = branches.iter().map(|branch| branch.name.as_str()).collect();
     assert_eq!((names, *has_default), (vec!["1", "True", "default"], true));
     check(
@@ -125,12 +129,14 @@ fn a_named_section_is_reusable() {
     let graph = graph(text);
     assert_eq!((graph.sections.len(), graph.tasks.len()), (3, 1));
     assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[0]), "two.dag.a");
+
     let CompositeMode::Nested {
         arguments: with, ..
     } = mode(&graph, 1)
     else {
         panic!()
     };
+
     let with: Vec<String> = with
         .iter()
         .map(|argument| match argument {
@@ -139,6 +145,7 @@ fn a_named_section_is_reusable() {
         })
         .collect();
     assert_eq!(with, ["day<today", r#"price="$5.00""#, r#"word="$x""#]);
+
     check(
         "sections:\n  r:\n    steps: {a: {type: section, use: r}}\nsteps:\n  \
          one: {type: section, use: r}\n  two: {type: section, use: R}\n",
@@ -175,6 +182,7 @@ fn pipeline_files_can_be_nested() {
         fs::write(&path, text).expect("write the file");
         path.display().to_string()
     };
+
     let text = "dag:\n  steps:\n    load: {type: dag, dag_definition: parts/load.yaml}\n    \
         same: {type: stub, needs: [load]}\n";
     let main = write("main.yaml", text);
@@ -189,6 +197,7 @@ fn pipeline_files_can_be_nested() {
     );
     let compiled = compile_file(&main, text, None, Arc::default());
     assert_eq!(compiled.diagnostics.render(false), "");
+
     let graph = compiled.graph.expect("a valid pipeline");
     assert_eq!(graph.verify(), Ok(()));
     assert_eq!(
@@ -196,12 +205,14 @@ fn pipeline_files_can_be_nested() {
         "load.dag.a.dag.m.7.work"
     );
     assert_eq!(graph.parameters[0].name, "day");
+
     // Errors in all files are reported, each with its own location.
     write("parts/b.yaml", "steps: {m: {type: stup}}\n");
     let found = compile_file(&main, text, None, Arc::default())
         .diagnostics
         .render(false);
     assert!(found.contains("parts/b.yaml:1:19"), "{found}");
+
     write(
         "parts/b.yaml",
         "steps: {m: {type: dag, dag_definition: ../main.yaml}}\n",
@@ -213,6 +224,7 @@ fn pipeline_files_can_be_nested() {
         found.contains("pipeline `../main.yaml` includes itself"),
         "{found}"
     );
+
     check(
         "steps: {a: {type: dag, dag_definition: b.yaml}}\n",
         &[

@@ -18,6 +18,7 @@ fn conditions_are_stored_in_a_separate_table() {
         finalizer: None,
         ends_section: false,
     };
+
     assert_eq!(
         graph.conditions,
         [condition(0, Some("params.n > 3")), condition(1, None)]
@@ -42,6 +43,7 @@ fn finalizers_start_their_own_chains() {
         format_section(graph.root()),
         "*a~ *clean~…tell *tell~→fail fail-"
     );
+
     let finalizers: Vec<_> = graph
         .conditions
         .iter()
@@ -121,6 +123,7 @@ fn invalid_conditions_are_reported() {
         "steps.c.state == 'failed'",
         "2:19 E0110 `when` of `a` refers to unknown step `c` (available steps: a, b)",
     );
+
     let text = "steps:
   a: {type: stub, when: steps.b.state == 'failed'}
   b: {type: stub, needs: [a]}
@@ -144,6 +147,7 @@ fn an_approval_is_requested_once_its_condition_is_true() {
         other => panic!("{other:?}"),
     };
     assert_eq!([0, 1, 2].map(message), ["really?", "", ""]);
+
     let conditions = graph
         .conditions
         .iter()
@@ -152,6 +156,7 @@ fn an_approval_is_requested_once_its_condition_is_true() {
         conditions.collect::<Vec<_>>(),
         [(1, Some("params.n > 3")), (2, None)]
     );
+
     let bytes = dagmar_common::graph::encode(&graph);
     assert_eq!(dagmar_common::graph::decode(&bytes).as_ref(), Ok(&graph));
     let finalizer = "steps:\n  a: {type: stub}\n  b: {type: approval, when: failure()}\n";
@@ -176,6 +181,7 @@ steps:
         .graph
         .expect("there are only warnings");
     assert_eq!(graph.verify(), Ok(()));
+
     let with_states = graph
         .conditions
         .iter()

@@ -13,6 +13,7 @@ fn empty_and_malformed_pipelines_are_reported() {
             )],
         );
     }
+
     check(
         "42",
         &["1:1 E0104 a pipeline must be a mapping with `steps`, found an integer"],
@@ -22,6 +23,7 @@ fn empty_and_malformed_pipelines_are_reported() {
         &["1:1 E0104 a pipeline must be a mapping with `steps`, found a list"],
     );
     check("name: x\n", &["1:1 E0122 missing key `steps`"]);
+
     // The key is an annotation, not a misspelling.
     check("x-steps: {a: 1}\n", &["1:1 E0122 missing key `steps`"]);
     check("dag:\n  name: x\n", &["1:1 E0122 missing key `steps`"]);
@@ -125,6 +127,7 @@ fn step_names_are_validated() {
         &named("../../etc"),
         &["1:9 E0114 `.` is not allowed in the name `../../etc` (for example, `__/__/etc`)"],
     );
+
     // These characters separate the parts of a reference to an attempt or an item.
     check(&named("a:2 [b]"), &[]);
     check(&named(""), &["1:9 E0114 a step name must not be empty"]);
@@ -182,6 +185,7 @@ fn invalid_needs_are_reported() {
                  good: {{type: success}}\n"
         )
     };
+
     check(&of("[a]"), &["2:27 E0111 step `a` needs itself"]);
     check(&of("[b, b]"), &["2:30 E0111 step `a` needs `b` twice"]);
     check(
@@ -226,6 +230,7 @@ fn cycles_are_listed_in_execution_order() {
         "steps: {a: {type: stub, next: a}}\n",
         &[&format!("1:9 E0113 dependency cycle: a → a {help}")],
     );
+
     // Mixed kinds of links, two separate cycles, and a step after one of them.
     check(
         "steps:\n  h: {type: stub, on_failure: i}\n  i: {type: stub, next: h}\n  \
@@ -248,6 +253,7 @@ fn a_step_belongs_to_one_chain() {
            in `z` instead)",
         ],
     );
+
     // The first declared step is named first, even if the cycle is found from another one.
     check(
         "steps:\n  z: {type: stub, next: y}\n  y: {type: stub}\n  x: {type: stub, next: z}\n  \
@@ -362,6 +368,7 @@ fn unordered_steps_that_return_one_name_get_a_warning() {
             &[],
         );
     }
+
     let handled = format!(
         "steps:\n{}{}",
         step("b", ", next: c, on_failure: d"),

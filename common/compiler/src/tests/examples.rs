@@ -30,6 +30,7 @@ fn every_example_compiles_without_a_diagnostic() {
                 path.display()
             );
         }
+
         names.push(
             path.file_name()
                 .expect("a file name")
@@ -37,6 +38,7 @@ fn every_example_compiles_without_a_diagnostic() {
                 .into_owned(),
         );
     }
+
     names.sort();
     let expected = [
         "branches.yaml",

@@ -38,6 +38,7 @@ fn pipeline_with(table: &Keys, entry: &str, replaces: Option<&str>) -> String {
         "schedule" => (format!("{STEPS}\non:\n  schedule:\n"), &["cron: 0 6 * * *"]),
         other => panic!("no example of the table {other}"),
     };
+
     let indent = if before.is_empty() { "" } else { "        " };
     let own = own
         .iter()
@@ -99,6 +100,7 @@ fn advice_for_another_mapping_says_where_it_is_valid() {
             let [diagnostic] = diagnostics.iter().as_slice() else {
                 panic!("{text}{}", diagnostics.render(false));
             };
+
             let help = diagnostic.help.as_deref().unwrap_or_default();
             let mut tables = STEP_TABLES.iter().chain([&STEP, &PIPELINE]);
             let named = tables.find(|other| {
@@ -151,6 +153,7 @@ fn a_wrong_key_has_no_further_consequences() {
             .map(|it| it.code.as_str())
             .collect::<Vec<_>>()
     };
+
     // Neither is `b` unreachable, nor does its output conflict with that of `a`.
     let chain = |key: &str| {
         let a = "a: {command: x, returns: [n]}";
@@ -162,6 +165,7 @@ fn a_wrong_key_has_no_further_consequences() {
         codes(&format!("start_at: a\n{}", chain("needds"))),
         ["E0102"]
     );
+
     // A step without `type: map` does not lack a command.
     assert_eq!(codes("steps: {a: {foreach: [1, 2]}}"), ["E0102"]);
     assert_eq!(codes("steps: {a: {iterate_on: l}}"), ["E0102"]);
@@ -186,6 +190,7 @@ fn templates_of_other_tools_get_a_warning() {
              `partition: {day: …}` gives each run its date)"
         ]
     );
+
     for (script, advice) in [
         ("ls logs/{{ds_nodash}}", "`$(date -d $day +%Y%m%d)`"),
         ("cut -f'1' {{ logical_date | ds }}", "`$day_start`"),
@@ -211,11 +216,13 @@ fn templates_of_other_tools_get_a_warning() {
             "{script}: {found:?}"
         );
     }
+
     let found = messages("steps: {a: {command: [echo, '{{ run_id }}']}}");
     assert!(
         matches!(&*found, [only] if only.contains("must be a string")),
         "{found:?}"
     );
+
     for key in [
         "env: {D: '{{ ds }}'}",
         "parameters: {d: '{{ ds }}'}",

@@ -23,12 +23,14 @@ fn chains_and_needs_become_edges() {
         "steps:\n  a: {command: x, next: b}\n  b: {command: y}\n",
         "*a→b b",
     );
+
     // A diamond.
     check_graph(
         "steps:\n  a: {type: stub}\n  b: {type: stub, needs: [a]}\n  c: {type: stub, needs: [a]}\n\
          \x20 d: {type: stub, needs: [c, b]}\n",
         "*a~⟶b⟶c *b~⟶d *c~⟶d *d~",
     );
+
     // A handler that leads back into the chain.
     check_graph(
         "steps:\n  a: {type: stub, next: b, on_failure: h}\n  b: {type: stub}\n  \
@@ -44,6 +46,7 @@ fn chains_and_needs_become_edges() {
          c: {type: stub}\n",
         "*a~ *b~→c c~",
     );
+
     // Both links lead to the same step, and step names are numbers.
     let text = "steps:\n  1: {type: stub, next: 2, on_failure: 2}\n  2: {type: stub}\n";
     let compiled = compile("p.yaml", text)
@@ -68,12 +71,14 @@ fn terminals_are_declared_or_implied_by_references() {
          fail: {type: fail}\n",
         "*a~→done done+ fail-",
     );
+
     // Terminals can be reached from two chains.
     check_graph(
         "steps:\n  good: {type: success}\n  a: {type: stub, next: good}\n  \
          b: {type: stub, next: good, on_failure: fail}\n",
         "good+ *a~→good *b~→good⇢fail fail-",
     );
+
     // Unreached terminals in a section without `start_at` are not heads.
     check_graph(
         "steps:\n  fail: {type: fail}\n  a: {type: stub}\n",
@@ -117,6 +122,7 @@ fn a_step_overrides_the_defaults_of_its_file() {
             .map(|(name, value)| (name.to_string(), value.to_string()))
             .collect()
     };
+
     assert_eq!(
         task(0).environment.env,
         pairs(&[("A", "yes"), ("B", "1.10")])
@@ -127,6 +133,7 @@ fn a_step_overrides_the_defaults_of_its_file() {
         pairs(&[("A", "yes"), ("B", ""), ("C", "2")])
     );
     assert_eq!(task(1).environment.working_dir.as_deref(), Some("/tmp"));
+
     let shell = |number| match &task(number).function {
         Function::Process(TaskCommand::Script { shell, .. }) => Some(shell.clone()),
         _ => None,
@@ -153,6 +160,7 @@ fn tasks_keep_every_key() {
         i: {command: fit, resources: {memory: 2GB, gpus: 1, old: 0}, requires: {zone: a}}\n";
     let graph = graph(text);
     assert_eq!(graph.tasks.len(), 7, "equal tasks share one entry");
+
     let pair = |name: &str, amount| (name.to_owned(), amount);
     let placement = Placement {
         amounts: vec![pair("gpus", 1), pair("memory", 2_000_000_000)],
@@ -163,6 +171,7 @@ fn tasks_keep_every_key() {
         graph.tasks.last().map(|task| &task.placement),
         Some(&placement)
     );
+
     let task = |number| graph.task(TaskNo(number));
     let script = |text: &str| {
         Function::Process(TaskCommand::Script {
@@ -170,6 +179,7 @@ fn tasks_keep_every_key() {
             shell: Shell::Sh,
         })
     };
+
     assert_eq!(task(0).function, script("echo one\necho two\n"));
     let backoff = Backoff {
         initial: Span::from_secs(2),
@@ -181,6 +191,7 @@ fn tasks_keep_every_key() {
         (3, Some(Span::from_secs(90)))
     );
     assert_eq!(task(0).resources, Resources { cpu_millis: 500 });
+
     let words = ["/bin/echo", "1", "true", ""].map(str::to_owned).to_vec();
     assert_eq!(
         task(1).function,
@@ -191,6 +202,7 @@ fn tasks_keep_every_key() {
         (2, Some(Span::from_millis(500)))
     );
     assert_eq!(task(2).function, script("true"));
+
     let backoff = Backoff {
         initial: Span::from_secs(1),
         max: Span::from_secs(60),
@@ -228,6 +240,7 @@ fn nested_maps_are_numbered_in_preorder() {
     assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[3, 5]), "m.3.n.5.work");
     assert_eq!(graph.path(SectionNo(3), NodeNo(0), &[7]), "k.7.work");
     assert_eq!(graph.tasks.len(), 1);
+
     let CompositeMode::Map {
         body,
         items,
@@ -288,11 +301,13 @@ fn a_wide_fan_in_and_a_long_chain_compile() {
     for step in 0..4_000 {
         text.push_str(&format!("  s{step}: {{type: stub}}\n"));
     }
+
     assert_eq!(graph(&text).root().incoming(NodeNo(0)), 4_000);
     let mut chain = "steps:\n".to_owned();
     for step in 0..4_000 {
         chain.push_str(&format!("  s{step}: {{type: stub, next: s{}}}\n", step + 1));
     }
+
     let open = format!("{chain}  s4000: {{type: stub}}\n");
     assert_eq!(graph(&open).step_count(), 4_001);
     let closed = format!("{chain}  s4000: {{type: stub, next: s0}}\n");
@@ -331,6 +346,7 @@ steps:
 ";
     let graph = graph(text);
     assert_eq!(graph.step_descriptions.len(), 15);
+
     for description in &graph.step_descriptions {
         assert_eq!(
             graph.section(description.section).name(description.node),

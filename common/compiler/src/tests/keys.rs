@@ -78,6 +78,7 @@ fn only_near_misses_next_to_dag_are_reported() {
             .len(),
         1
     );
+
     check(
         "parameters: {n: 1}\ndag: {parameters: {n: 2}, steps: {a: {type: stub}}}\n",
         &["1:1 E0124 `parameters` is set both inside and outside `dag` (remove one of them)"],
@@ -91,6 +92,7 @@ fn planned_keys_are_rejected_with_a_message() {
         let expected = format!("2:19 E0118 `{key}` is not supported yet");
         check_task(&format!("{key}: 1"), &[&expected]);
     }
+
     for kind in ["container", "torch"] {
         check_task(
             &format!("command_type: {kind}"),
@@ -100,6 +102,7 @@ fn planned_keys_are_rejected_with_a_message() {
             )],
         );
     }
+
     check_task(
         "command_type: shel",
         &["2:33 E0127 unknown command type `shel` (did you mean `shell`?)"],
@@ -145,6 +148,7 @@ fn env_and_shell_are_validated() {
         let expected = format!("2:25 E0135 `env` cannot set `{name}` {help}");
         check_task(&format!("env: {{{name}: 1}}"), &[expected.as_str()]);
     }
+
     check_task(
         "env: {A: [1]}",
         &["2:28 E0104 `A` must be a string, found a list"],
@@ -177,6 +181,7 @@ fn mutex_names_are_validated() {
         let expected = format!("2:26 E0134 invalid mutex name `{name}` ({help})");
         check_task(&format!("mutex: {name}"), &[expected.as_str()]);
     }
+
     check_task("pool: warehouse", &[]);
     check_task(
         "pool: []",
@@ -219,6 +224,7 @@ fn numbers_are_range_checked() {
             )],
         );
     }
+
     check_task(
         "max_attempts: [3]",
         &["2:33 E0119 `max_attempts` must be an integer from 1 to 100, found a list"],
@@ -244,6 +250,7 @@ fn durations_are_validated() {
             &[&format!("2:28 E0120 {message} {help}")],
         );
     }
+
     check_task(
         "timeout: 0s",
         &[&format!(
@@ -277,6 +284,7 @@ fn retry_policies_are_validated() {
     );
     let graph = graph("steps: {a: {command: x, retry: 3}}\n");
     assert_eq!(graph.tasks[0].max_attempts, 3, "as in Magnus 0.4");
+
     check_task(
         "retry: {max_attempts: 3}, max_attempts: 3",
         &["2:45 E0124 `max_attempts` is set both on the step and in `retry` (remove one of them)"],
@@ -338,6 +346,7 @@ fn commands_are_validated() {
         "steps:\n  a: {comand: x}\n",
         &["2:7 E0102 unknown key `comand` in a task (did you mean `command`?)"],
     );
+
     // Other missing keys are reported at the same time.
     check(
         "steps:\n  a: {retrys: 3}\n",
@@ -403,6 +412,7 @@ fn parameter_declarations_are_validated() {
             expected,
         );
     };
+
     declared(
         "\"A=B\": 1",
         &[
@@ -458,6 +468,7 @@ fn steps_too_large_for_the_known_worker_get_a_warning() {
         assert!(compiled.graph.is_some());
         compiled.diagnostics.render(false)
     };
+
     assert_eq!(found(None), "");
     let capacity = |cpu_millis| {
         Some(LocalCapacity {
@@ -465,6 +476,7 @@ fn steps_too_large_for_the_known_worker_get_a_warning() {
             amounts: Vec::new(),
         })
     };
+
     assert_eq!(found(capacity(2_500)), "");
     let rendered = found(capacity(2_000));
     assert!(
@@ -492,12 +504,14 @@ fn catalog_patterns_stay_in_the_working_directory() {
             vec!["out/*.csv".into(), "models/".into()]
         )
     );
+
     let read = catalog("compute_data_folder: data/, put: [x], optional: true, store_copy: false");
     assert_eq!(
         (&*read.put, read.is_optional, read.is_hash_only),
         (&["data/x".to_owned()][..], true, true)
     );
     assert!(catalog("optional: true").is_empty() && catalog("").is_empty());
+
     check_task(
         "catalog: {put: a.csv}",
         &["2:34 E0104 `put` must be a list, found a string (use `put: [\"a.csv\"]`)"],

@@ -76,6 +76,7 @@ fn format_section(section: &Section) -> String {
             NodeKind::Success => "+",
             NodeKind::Fail => "-",
         };
+
         let edges: String = section
             .edges(node)
             .iter()

@@ -28,6 +28,7 @@ fn python_functions_are_recognized_and_validated() {
             _ => None,
         }
     };
+
     let found = |path: &str, python: Option<&str>, returns: &[&str]| {
         let returns: Vec<_> = returns
             .iter()
@@ -35,6 +36,7 @@ fn python_functions_are_recognized_and_validated() {
             .collect();
         Some((path.to_owned(), python.map(str::to_owned), returns))
     };
+
     let hello = "examples.simple.hello";
     assert_eq!(
         function(&format!("steps: {{a: {{command: {hello}}}}}\n")),
@@ -47,11 +49,13 @@ fn python_functions_are_recognized_and_validated() {
         )),
         None
     );
+
     let in_dag = format!("dag: {{python: .venv, steps: {{a: {{command: {hello}}}}}}}\n");
     assert_eq!(function(&in_dag), found(hello, Some(".venv"), &[]));
     let yaml =
         "steps: {a: {command_type: python, command: 'a-b.c:D.e', returns: [x, {name: y}]}}\n";
     assert_eq!(function(yaml), found("a-b.c:D.e", None, &["x", "y"]));
+
     for invalid in [
         "print(1)", "hello", "a.b c", "a..b", ".a", "a.1", "a:b-c", "'a:'",
     ] {
@@ -64,6 +68,7 @@ fn python_functions_are_recognized_and_validated() {
             )],
         );
     }
+
     check_task(
         "returns: [a, a, {kind: json}, {name: b, kind: pickle}, b c]",
         &[
@@ -84,6 +89,7 @@ fn python_functions_are_recognized_and_validated() {
         names("dag: {import_as: [], steps: {a: {command: a.b}}}\n"),
         [""; 0]
     );
+
     let yaml = "import_as: magnus\nsteps: {a: {command_type: python, command: a.b}}\n";
     assert_eq!(names(yaml), magnus[..1]);
     check_task(
@@ -111,6 +117,7 @@ fn warm_selects_forking() {
     assert!(!all("warm: false\n", ""));
     assert!(all("warm: false\n", ", warm: true"));
     assert!(!all("warm: true\n", ", warm: false"));
+
     check(
         "warm: [model]\nsteps: {a: {command: x.y, command_type: python}}\n",
         &[
@@ -141,6 +148,7 @@ fn reuse_needs_a_python_function_that_is_not_exclusive() {
             Some("a.b")
         );
     }
+
     check(
         &function("exclusive: true"),
         &[
@@ -211,6 +219,7 @@ fn a_notebook_stores_its_executed_copy() {
         "b.ipynb out.ipynb tag",
     ];
     assert_eq!(found.collect::<Vec<_>>(), expected);
+
     check(
         "steps: {a: {command_type: notebook, command: a.py}}\n",
         &["1:46 E0123 invalid notebook path `a.py` (the path must end with `.ipynb`)"],
@@ -241,6 +250,7 @@ fn secrets_are_declared_by_name_and_masked_in_other_tasks() {
         source,
         other_sources: Vec::new(),
     };
+
     let both = graph(
         "secrets: {type: dotenv, config: {location: a.env}}\n\
          steps: {a: {command: x, secrets: [B, A, B]}, b: {command: y}}\n",
@@ -253,6 +263,7 @@ fn secrets_are_declared_by_name_and_masked_in_other_tasks() {
         both.tasks[1].secrets,
         secrets(&[], &["A", "B"], dotenv("a.env"))
     );
+
     let mut tasks = [
         both.tasks[1].clone(),
         both.tasks[0].clone(),
@@ -269,6 +280,7 @@ fn secrets_are_declared_by_name_and_masked_in_other_tasks() {
                 .collect::<Vec<_>>(),
         )]
     };
+
     assert_eq!(tasks[0].secrets.other_sources, others("a.env", &["A", "B"]));
     assert_eq!(tasks[1].secrets.other_sources, others("b.env", &["A"]));
     assert_eq!(tasks[2].secrets.masked, ["A"]);
@@ -276,6 +288,7 @@ fn secrets_are_declared_by_name_and_masked_in_other_tasks() {
         tasks[2].secrets.other_sources,
         tasks[0].secrets.other_sources
     );
+
     let none = graph("secrets: {type: files}\nsteps: {a: {command: x}}\n");
     assert_eq!(none.tasks[0].secrets, Secrets::default());
     let help = "(use a valid environment variable name, such as `API_TOKEN`)";
@@ -304,6 +317,7 @@ fn a_function_can_be_a_lambda() {
         panic!("{:?}", graph.tasks[0].function)
     };
     assert_eq!(function.path, "lambda x: {1: x}");
+
     for invalid in ["x + 1", "lambda", "lambdas.all"] {
         check(
             &format!("steps: {{a: {{command_type: python-lambda, command: {invalid}}}}}\n"),

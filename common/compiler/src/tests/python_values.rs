@@ -111,6 +111,7 @@ fn generated_sections_inherit_the_conversion_and_the_origins() {
         let (secrets, caching) = Default::default();
         compile_section(&text, secrets, None, None, caching, value_defaults.clone()).unwrap()
     };
+
     assert_eq!(python_values(&generated(""), "f"), "s");
     let converting = generated("convert_values: true");
     assert_eq!(converting.tasks[0].conversion(), Some(ValueConversion::All));

@@ -58,6 +58,7 @@ fn random_links_compile_to_valid_graphs_or_are_rejected() {
             }
             text.push_str("}\n");
         }
+
         if random.one_in(4) {
             text.push_str("  done: {type: success}\n");
         }
@@ -80,6 +81,7 @@ steps:
   m: {type: map, iterate_on: list, iterate_as: i, branch: {steps: {w: *t}}}
 ";
     assert!(compiles(original));
+
     let mut rejected = 0;
     let mut compiled = 0;
     for _ in 0..1_500 {
@@ -92,12 +94,14 @@ steps:
                 _ => bytes.truncate(index + 1),
             }
         }
+
         if compiles(&String::from_utf8_lossy(&bytes)) {
             compiled += 1;
         } else {
             rejected += 1;
         }
     }
+
     assert!(
         rejected > 200 && compiled > 50,
         "{rejected} rejected, {compiled} compiled"

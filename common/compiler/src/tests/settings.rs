@@ -84,6 +84,7 @@ steps: {{a: {{command: x, with: {{to: $day_end}}, env: {{DAY: '${{day}}'}}}}}}"
         settings.notify[0].events,
         [AlertEvent::Failure, AlertEvent::Late]
     );
+
     let bound = graph
         .parameters
         .iter()
@@ -200,6 +201,7 @@ fn a_run_is_for_the_given_partition_or_the_last_complete_one() {
     .compile()
     .unwrap();
     assert_eq!(value(&scheduled, "scheduled_time").unwrap(), time);
+
     let notice = "running for day=2026-12-01, the last complete day";
     assert_eq!(scheduled.partition_notice.unwrap(), notice);
 

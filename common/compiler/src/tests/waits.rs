@@ -25,6 +25,7 @@ steps:
         [Wait::Duration(Span::from_secs(600)), time]
     );
     assert_eq!(graph.child_pipelines(), ["audit", "report"]);
+
     let poll = PollPolicy {
         every: Span::from_secs(60),
         timeout: Some(Span::from_secs(14_400)),
@@ -86,6 +87,7 @@ fn an_approval_shows_one_pattern_or_a_limited_list() {
         graph(&pipeline("[a, '${city}/*']")).waits[0].show(),
         ["a", "${city}/*"]
     );
+
     for (show, expected) in [
         (
             format!("[{}]", ["a"; 21].join(", ")),

@@ -56,6 +56,7 @@ fn load_with_limit<'t>(text: &'t str, max_nodes: u64, report: &mut Report<'_>) -
             return None;
         }
     }
+
     let root = loader.root?;
     Some(Tree {
         root,
@@ -192,6 +193,7 @@ impl<'t> Loader<'_, '_, 't> {
         } else {
             Content::List(open.items)
         };
+
         let full_span = SourceSpan {
             start: open.start.start,
             end: span.end.max(open.start.end),
@@ -232,6 +234,7 @@ impl<'t> Loader<'_, '_, 't> {
             self.report.error(DiagnosticCode::Alias, span, message);
             return self.leaf(Content::Invalid, span, 0);
         };
+
         self.expanded_bytes += subtree.bytes;
         if self.expanded_bytes > PIPELINE_FILE_BYTES_MAX {
             let limit = PIPELINE_FILE_BYTES_MAX >> 20;
@@ -265,6 +268,7 @@ impl<'t> Loader<'_, '_, 't> {
             self.root = Some(subtree.id);
             return true;
         };
+
         parent.items.push(subtree.id);
         parent.size += subtree.size;
         parent.height = parent.height.max(subtree.height + 1);
@@ -311,6 +315,7 @@ impl<'t> Loader<'_, '_, 't> {
                 }
             }
         }
+
         self.reject_duplicates(&mut entries);
         for merge in merges {
             self.merge(merge, &mut entries);
@@ -343,6 +348,7 @@ impl<'t> Loader<'_, '_, 't> {
                 }
             }
         }
+
         for (index, first) in &duplicates {
             let key = entries[*index].0;
             let message = format!("duplicate key `{}`", sanitize(key_of(key)));
@@ -351,6 +357,7 @@ impl<'t> Loader<'_, '_, 't> {
                 .error(DiagnosticCode::DuplicateKey, span, message)
                 .note(nodes[first.0 as usize].span, "first defined here");
         }
+
         let dropped: HashSet<usize> = duplicates.into_iter().map(|(index, _)| index).collect();
         if !dropped.is_empty() {
             let mut index = 0;
@@ -372,6 +379,7 @@ impl<'t> Loader<'_, '_, 't> {
             Content::Invalid => return,
             Content::Text { .. } => vec![value],
         };
+
         let mut known: HashSet<&str> = entries
             .iter()
             .map(|(key, _)| nodes[key.0 as usize].content.text())
@@ -425,6 +433,7 @@ impl<'t> Loader<'_, '_, 't> {
             .byte_offset()
             .unwrap_or_default()
             .min(text.len());
+
         // The parser reports the position after the tab that causes the error.
         offset -= usize::from(text[..offset].ends_with('\t'));
         let length = text[offset..].chars().next().map_or(0, char::len_utf8);
@@ -451,6 +460,7 @@ impl<'t> Loader<'_, '_, 't> {
             ),
             _ => (format!("invalid YAML: {}", error.info()), None),
         };
+
         self.report
             .error(DiagnosticCode::Syntax, span, message)
             .help_if(help.map(str::to_owned));
@@ -559,6 +569,7 @@ mod tests {
             read(&deep, 1_000).1,
             ["1:65 E0107 the YAML is nested more than 64 levels deep"]
         );
+
         let block = (0..100)
             .map(|depth| format!("{}a:\n", " ".repeat(depth)))
             .collect::<String>();
@@ -566,6 +577,7 @@ mod tests {
             read(&block, 1_000).1,
             ["65:65 E0107 the YAML is nested more than 64 levels deep"]
         );
+
         let half = format!("{}{}", "[".repeat(40), "]".repeat(40));
         let chained = format!("a: &a {half}\nb: {}*a{}\n", "[".repeat(40), "]".repeat(40));
         assert_eq!(

@@ -86,6 +86,7 @@ fn scalar(value: &Json) -> String {
     let is_word = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/')
         && text.chars().all(is_plain)
         && !text.ends_with(' ');
+
     // Words that some parsers do not read as strings.
     const SPECIAL: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
     let is_special = SPECIAL.iter().any(|word| text.eq_ignore_ascii_case(word));
@@ -123,6 +124,7 @@ spec:
 long:
   - xxx"#;
         assert!(text.starts_with(start.trim_start()), "{text}");
+
         let read: Json = serde_saphyr::from_str(&text).unwrap();
         assert_eq!(read, value);
     }

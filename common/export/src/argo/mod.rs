@@ -63,6 +63,7 @@ impl Exporter for ArgoSettings {
                 self.override_for(task),
             )
         };
+
         let first = finalizer_tasks(graph).next().map(|(_, task)| pod(task));
         let others = finalizer_tasks(graph).filter(|(_, task)| Some(pod(task)) != first);
         let limitation = Limitation {
@@ -93,6 +94,7 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
         names: BTreeSet::new(),
     };
     let steps = writer.section(SectionNo(0), "steps");
+
     // A failed step must not end the workflow before the finalizers; the exit handler reports
     // the result.
     let continue_on = json!({ "failed": true, "error": true });
@@ -108,6 +110,7 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
         .push(json!({ "name": "pause", "suspend": { "duration": "1" } }));
     let end = writer.pod("end", None);
     writer.templates.push(end);
+
     // A workflow takes the message of its exit handler. That of a template with retries would only
     // say why there is no further retry.
     let end = json!({ "name": "end", "template": "end" });
@@ -123,6 +126,7 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
     for (key, value) in &argo.spec {
         spec[key] = value.clone();
     }
+
     if let Some(limit) = graph.time_limit {
         let configured = spec["activeDeadlineSeconds"].as_u64().unwrap_or(u64::MAX);
         spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).min(configured).into();
@@ -134,6 +138,7 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
         // A mutex queues the other runs, whereas `concurrencyPolicy` would drop them.
         spec["synchronization"] = json!({ "mutexes": [{ "name": format!("dagmar-runs-{name}") }] });
     }
+
     // The compiler has validated the schedule.
     let (kind, spec) = match graph.settings.schedule().ok().flatten() {
         None => {
@@ -150,6 +155,7 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
             ("CronWorkflow", cron)
         }
     };
+
     let version = "argoproj.io/v1alpha1";
     let document =
         json!({ "apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec });
@@ -236,6 +242,7 @@ fn dns_label(name: &str) -> String {
             '-'
         }
     };
+
     let clean: String = stem.chars().take(NAME_MAX).map(clean).collect();
     let clean = clean.trim_matches('-');
     if clean.is_empty() {

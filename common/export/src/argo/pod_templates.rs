@@ -35,6 +35,7 @@ impl Writer<'_> {
         let task = self.graph.task(number).clone();
         let mut template = self.pod("", Some(&task));
         annotate(&mut template, description);
+
         // Most tasks differ only in what `dagmar execute-step` looks up itself.
         for existing in &self.templates {
             template["name"] = existing["name"].clone();
@@ -42,6 +43,7 @@ impl Writer<'_> {
                 return existing["name"].as_str().unwrap_or_default().to_owned();
             }
         }
+
         let name = self.unique_name(format!("step-{}", number.0));
         template["name"] = name.as_str().into();
         self.templates.push(template);
@@ -67,6 +69,7 @@ impl Writer<'_> {
         if task.is_some() {
             template["inputs"] = json!({ "parameters": [{ "name": "step" }] });
         }
+
         // A failed step exits with 1, and finalizing a cancelled run with 3. Any other exit code is
         // a pod failure, and does not use up an attempt.
         if task.is_none_or(|task| !task.guarantees.at_most_once) {
@@ -77,6 +80,7 @@ impl Writer<'_> {
                     "lastRetry.status == 'Error' || !(asInt(lastRetry.exitCode) in [1, 3])",
             });
         }
+
         // The pod that finalizes the run executes all finalizers.
         let tasks = task.map_or_else(
             || finalizer_tasks(self.graph).map(|(_, task)| task).collect(),
@@ -90,12 +94,14 @@ impl Writer<'_> {
             let size = json!({ "name": "dagmar-pools", "key": pool });
             template["synchronization"] = json!({ "semaphores": [{ "configMapKeyRef": size }] });
         }
+
         let own = json!({ "name": VOLUME, "mountPath": MOUNT_PATH });
         let claims = self.argo.claims.iter().enumerate();
         let claims = claims.map(
             |(index, (_, path))| json!({ "name": claim_volume_name(index), "mountPath": path }),
         );
         let mounts: Vec<Json> = std::iter::once(own.clone()).chain(claims).collect();
+
         // The binary is copied from its own image, so that steps can use any image.
         template["initContainers"] = json!([{
             "name": "dagmar",
@@ -116,6 +122,7 @@ impl Writer<'_> {
         for (field, value) in &self.argo.container {
             container[field] = value.clone();
         }
+
         if let Some(own) = task.and_then(|task| self.argo.override_for(task)) {
             for (field, value) in &own.container {
                 container[field] = value.clone();
@@ -124,6 +131,7 @@ impl Writer<'_> {
                 template[field] = value.clone();
             }
         }
+
         if let Some(resources) = self.resources(task) {
             container["resources"] = resources;
         }
@@ -165,6 +173,7 @@ impl Writer<'_> {
         if self.graph.settings.triggers.schedule.is_some() {
             args.extend(["--scheduled-time", "{{workflow.scheduledTime}}"]);
         }
+
         if has_step {
             args.extend(["--", "{{inputs.parameters.step}}"]);
         } else if self.graph.time_limit.is_some() {
@@ -209,6 +218,7 @@ impl Writer<'_> {
                 .iter()
                 .any(|declared| declared == name)
         };
+
         let is_required = |name: &str| {
             tasks.iter().any(|task| declares(task, name))
                 || !self.graph.tasks.iter().any(|task| declares(task, name))

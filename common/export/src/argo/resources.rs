@@ -35,9 +35,11 @@ fn reconcile(merged: &mut Json, last: &Json) {
         else {
             continue;
         };
+
         let Some((min, max)) = quantity(&request).zip(quantity(&limit)) else {
             continue;
         };
+
         // Kubernetes requires both to be equal for a device.
         if max < min || name == GPU && max > min {
             if last["requests"][&name].is_null() {

@@ -35,6 +35,7 @@ impl Writer<'_> {
                     escape_name(section.name(node))
                 )
             };
+
             let description = graph.step_description(number, node);
             let (template, input) = match section.kind(node) {
                 NodeKind::Task(task) => (self.task(task, description), "step"),
@@ -47,6 +48,7 @@ impl Writer<'_> {
                     None => continue,
                 },
             };
+
             let mut task = json!({
                 "name": task_name(section, node),
                 "template": template,
@@ -103,6 +105,7 @@ impl Writer<'_> {
                 "arguments": { "parameters": [{ "name": "path", "value": path }] },
             })
         };
+
         let branches = composite.branches().iter().zip(&bodies).enumerate();
         let branches = branches.map(|(index, (branch, body))| {
             (
@@ -151,6 +154,7 @@ impl Writer<'_> {
                 tasks
             }
         };
+
         let name = self.dag(&name, tasks, true);
         if let Some(template) = self.templates.last_mut() {
             annotate(template, description);
@@ -216,6 +220,7 @@ impl Writer<'_> {
                 .filter(|item| self.is_task(number, *item) && !is_finalizer(*item));
             sources.extend(others.map(|other| (other, RequiredResult::Ended)));
         }
+
         sources.sort_by_key(|(source, _)| *source);
         sources.dedup();
         let is_chain = !section.is_head(node);
@@ -264,6 +269,7 @@ impl Writer<'_> {
                     );
                     continue;
                 }
+
                 let by_edge = match (section.kind(source), kind) {
                     (NodeKind::Task(_), EdgeKind::Next | EdgeKind::Needs) => {
                         RequiredResult::Succeeded

@@ -20,6 +20,7 @@ fn export_text(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
     let files = [("argo.yaml".to_owned(), text)];
     let (configuration, diagnostics) = read_configuration(&files, &BTreeMap::new());
     assert!(!diagnostics.has_errors(), "{}", diagnostics.render(false));
+
     let configuration = Arc::new(configuration);
     let compiled = compile_file("p.yaml", steps, None, configuration.clone());
     let graph = compiled.graph.expect("a valid pipeline");
@@ -28,6 +29,7 @@ fn export_text(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
         dagmar_common::graph::decode(&encoded).is_ok(),
         "the graph must decode in the pods"
     );
+
     let graph = &graph;
     let plan = Digest([7; 32]);
     let argo = exporter(configuration.export_target().expect("an export target"));
@@ -118,6 +120,7 @@ fn a_step_selects_an_override() {
             .find(|template| template["name"] == name)
             .expect("the name exists")
     };
+
     let own = of("step-0");
     let other = of("step-1");
     assert_eq!(
@@ -139,6 +142,7 @@ fn a_partition_comes_from_the_scheduled_time_or_from_an_input() {
         (&inputs[0]["name"], &inputs[1]),
         (&json!("day"), &Json::Null)
     );
+
     let workflow = exported(
         &format!("on: {{schedule: '@daily'}}\nmax_runs: 1\n{daily}"),
         "",
@@ -182,11 +186,13 @@ fn options_are_written_where_argo_reads_them() {
     );
     assert_eq!(workflow["kind"], "CronWorkflow");
     assert_eq!(workflow["metadata"]["namespace"], "team");
+
     let spec = &workflow["spec"];
     assert_eq!(
         (&spec["schedules"][0], &spec["timezone"]),
         (&"0 6 * * *".into(), &"Europe/Oslo".into())
     );
+
     let spec = &spec["workflowSpec"];
     assert_eq!(spec["serviceAccountName"], "runner");
     assert_eq!(spec["nodeSelector"]["disk"], "fast");
@@ -301,6 +307,7 @@ fn options_have_the_types_that_argo_reads() {
             "{options}: {rendered}"
         );
     }
+
     let workflow = exported(
         "steps: {a: {command: x}}",
         "node_selector: {gpu: true, rack: 7}",
@@ -309,6 +316,7 @@ fn options_have_the_types_that_argo_reads() {
         workflow["spec"]["nodeSelector"],
         json!({ "gpu": "true", "rack": "7" })
     );
+
     let options = "node_selector: {role: }, expose_parameters_as_inputs: false";
     let workflow = exported("parameters: {größe: 3}\nsteps: {a: {command: x}}", options);
     assert_eq!(workflow["spec"]["nodeSelector"], json!({ "role": "" }));
@@ -328,6 +336,7 @@ steps:
         template(&exported(steps, ""), "end")["container"]["image"],
         "tf"
     );
+
     let unsupported = export_text(
         &format!("{steps}  tell: {{command: x, when: always()}}"),
         "",
@@ -384,6 +393,7 @@ fn a_duration_suspends_the_workflow_and_other_waits_are_refused() {
             .to_string()
             .contains(r#""suspend":{"duration":"120"}"#)
     );
+
     let steps = "
 steps:
   a: {type: wait, at: '2026-12-01T06:00:00Z'}

@@ -97,6 +97,7 @@ impl Writer<'_> {
                     json!({ "End": true }),
                 ),
             };
+
             choices.push(json!({ "Variable": frame, test: index, "Next": name }));
             let mut state = nest(self.frame(step, &suffix, body));
             for (field, value) in then.as_object().into_iter().flatten() {
@@ -104,6 +105,7 @@ impl Writer<'_> {
             }
             machine["States"][&name] = state;
         }
+
         machine["States"][&choose]["Choices"] = choices.into();
         if let Some(choose) = machine["States"][&choose].as_object_mut() {
             choose.remove("End");
@@ -134,6 +136,7 @@ impl Writer<'_> {
             Some(literal) => ("path", literal.to_owned()),
             None => ("path.$", path.to_owned()),
         };
+
         let inputs = json!({ "parameters.$": "$.parameters", field: path });
         (
             self.unique_name(&format!("{step}: path")),
@@ -152,6 +155,7 @@ impl Writer<'_> {
         if let Some(query) = query.as_object_mut() {
             query.remove("End");
         }
+
         let location = self
             .request
             .store
@@ -164,6 +168,7 @@ impl Writer<'_> {
         } else {
             format!("{prefix}/")
         };
+
         let key = format!("States.Format('{prefix}frames/{{}}', $.answer)");
         let read = json!({
             "Type": "Task",

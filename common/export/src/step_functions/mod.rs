@@ -87,6 +87,7 @@ fn machine(settings: &StepFunctionsSettings, request: ExportRequest<'_>) -> Stri
             );
         }
     }
+
     let merged = "States.JsonMerge($.defaults, $.given, false)";
     let states = json!({
         &defaults: {

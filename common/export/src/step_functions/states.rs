@@ -26,6 +26,7 @@ impl Writer<'_> {
             let all = json!({ "Type": "Parallel", "Branches": branches, "ResultPath": null });
             rounds.push((name, all));
         }
+
         if rounds.is_empty() {
             rounds.push((self.unique_name("nothing"), json!({ "Type": "Pass" })));
         }
@@ -41,6 +42,7 @@ impl Writer<'_> {
                 .condition(number, node)
                 .is_some_and(|condition| condition.finalizer.is_some())
         };
+
         // Each pass moves steps after their dependencies. One pass per node is enough for a DAG.
         for _ in section.nodes() {
             let previous = levels.clone();
@@ -55,6 +57,7 @@ impl Writer<'_> {
                 break;
             }
         }
+
         let last = levels.iter().max().map_or(0, |last| last + 1);
         let mut rounds = vec![Vec::new(); 2 * last];
         for node in section
@@ -92,6 +95,7 @@ impl Writer<'_> {
                 json!({ "Type": "Pass" })
             }
         };
+
         if let Some(description) = self.graph.step_description(number, node) {
             state["Comment"] = description.into();
         }
@@ -99,6 +103,7 @@ impl Writer<'_> {
         if let Some(state) = state.as_object_mut() {
             state.remove("End");
         }
+
         // A wait cannot fail, and must not have a catcher.
         if !matches!(kind, NodeKind::Wait(_)) {
             state["Catch"] =
@@ -118,6 +123,7 @@ impl Writer<'_> {
         if self.graph.time_limit.is_some() {
             args.extend([quote("--start-time"), "$$.Execution.StartTime".to_owned()]);
         }
+
         // A retry rule cannot match on the exit code, so a failed step exits with 0. Finalizing a
         // failed run must not exit with 0, so a retry would run its finalizers again.
         let is_retried = step
@@ -126,12 +132,14 @@ impl Writer<'_> {
         if is_retried {
             args.push(quote("--repeated"));
         }
+
         if let Some((path, task)) = &step {
             if task.is_none() {
                 args.extend([quote("--frames-name"), "$.answer".to_owned()]);
             }
             args.extend([quote("--"), path.clone()]);
         }
+
         let variables = self.graph.parameters.iter().map(|input| {
             let name = &input.name;
             let field = if name.contains('-') {
@@ -157,6 +165,7 @@ impl Writer<'_> {
                 container["Memory"] = memory.div_ceil(1 << 20).into();
             }
         }
+
         let mut parameters = json!({
             "Cluster": self.settings.cluster,
             "TaskDefinition": self.settings.task_definition,
@@ -167,6 +176,7 @@ impl Writer<'_> {
             let network = json!({ "AwsvpcConfiguration": self.settings.network });
             parameters["NetworkConfiguration"] = network;
         }
+
         let mut state = json!({
             "Type": "Task",
             "Resource": "arn:aws:states:::ecs:runTask.sync",

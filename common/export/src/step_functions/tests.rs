@@ -88,6 +88,7 @@ fn a_lost_container_is_restarted_only_if_its_step_is_idempotent() {
             state.to_string().contains("--repeated"),
         )
     };
+
     assert_eq!(
         states.map(repeats),
         [(Some(4), true), (None, false), (None, false)]
@@ -104,6 +105,7 @@ fn a_parameter_that_cannot_be_an_input_is_rejected_with_its_location() {
             item.element.location("p.yaml", text)?.line,
         ))
     };
+
     let expected = Some((PipelineElement::Parameter("größe".to_owned()), 2));
     assert_eq!(
         unsupported.iter().map(describe).collect::<Vec<_>>(),
@@ -120,6 +122,7 @@ fn invalid_settings_are_rejected() {
     ] {
         assert!(read(invalid).1.has_errors(), "{invalid}");
     }
+
     let single_step = "steps: {a: {command: x}}";
     for (input, expected) in [
         ("true", "ENABLED"),
@@ -134,6 +137,7 @@ fn invalid_settings_are_rejected() {
             "{text}"
         );
     }
+
     let map = format!(
         "steps: {{m: {{type: map, iterate_on: xs, iterate_as: x, branch: {{{single_step}}}}}}}"
     );

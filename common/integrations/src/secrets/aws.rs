@@ -39,6 +39,7 @@ impl SecretsManager {
                 ));
             }
         };
+
         let store = builder
             .with_region(&region)
             .build()
@@ -119,6 +120,7 @@ mod tests {
         ] {
             assert!(is_region(name), "{name}");
         }
+
         let hosts = [
             "x@host/",
             "evil.example/",

@@ -34,6 +34,7 @@ pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values 
             rest = next;
             continue;
         };
+
         let raw = rest[name.len() + 1..].trim_start_matches([' ', '\t']);
         let quote = raw
             .chars()
@@ -44,11 +45,13 @@ pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values 
             Some(Some((value, remainder))) => (Ok(value), remainder),
             Some(None) => (Err("has an unmatched quote"), next),
         };
+
         let lookup = |name: &str| {
             values
                 .get(name)
                 .map_or_else(|| lookup_env(name), |it| it.clone().ok())
         };
+
         let value = match quote {
             Some('\'') => value,
             _ => value.and_then(|value| expand(&value, &lookup, &mut budget)),

@@ -41,6 +41,7 @@ pub fn start_run(
             })
             .map_err(|reason| delivery_error(&reason))
     };
+
     let run = tracker.mlflow_run_id.clone().map_or_else(create, Ok)?;
     tracker.mlflow_run_id = Some(run.clone());
     let mut variables = vec![
@@ -52,6 +53,7 @@ pub fn start_run(
     if tracker.autolog {
         variables.push(("MLFLOW_DAGMAR_AUTOLOG", "mlflow"));
     }
+
     Ok(variables
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -78,6 +80,7 @@ impl RunSink for Tracker {
             DestinationOrigin::TrustedRun => (MlflowCredentials::FromEnvironment, existing_run),
             DestinationOrigin::Run => (MlflowCredentials::None, existing_run),
         };
+
         let failed = |reason: String| delivery_error(&reason);
         let mlflow = MlflowClient::new(&self.url, credentials).map_err(failed)?;
         let record = run.record;
@@ -93,6 +96,7 @@ impl RunSink for Tracker {
                 )
                 .map_err(failed)?,
         };
+
         // Finish the run even if the server rejects a metric.
         let logged = log_metrics(&mlflow, &id, run);
         let status = match record.status {
@@ -100,6 +104,7 @@ impl RunSink for Tracker {
             RunStatus::Cancelled => TerminalStatus::Killed,
             _ => TerminalStatus::Failed,
         };
+
         let ended = milliseconds(record.ended_at.unwrap_or(record.submitted_at));
         mlflow
             .finish_run(&id, name, status, ended)
@@ -140,6 +145,7 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
                 .as_ref()
                 .is_some_and(|it| it.metrics.contains_key(name))
         };
+
         run.for_each_metric(&source, |value| {
             let steps = steps_by_name.get(value.name).copied().unwrap_or(0);
             let name = if is_item || steps > u32::from(is_summarized(value.name)) {
@@ -147,6 +153,7 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
             } else {
                 value.name.to_owned()
             };
+
             let step = value.position();
             let timestamp = milliseconds(value.time);
             if let Some(value) = step_metrics::number(value.json) {
@@ -160,6 +167,7 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
                 let text = Value::from_raw_json(value.json).unquoted();
                 parameters.insert(format!("{name}_{step}"), text);
             }
+
             if points.len() == METRICS_MAX {
                 mlflow
                     .log_metrics(id, &std::mem::take(&mut points))

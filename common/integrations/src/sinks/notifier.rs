@@ -127,6 +127,7 @@ pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&st
     } else {
         format!("?namespace={namespace}")
     };
+
     let route = format!(
         "{query}#/{kind}/{}",
         utf8_percent_encode(name, ROUTE_SEGMENT)
@@ -197,6 +198,7 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
                     format_span_short(ended.since(summary.submitted_at))
                 );
             }
+
             if !failures.steps.is_empty() {
                 let steps: Vec<_> = failures
                     .steps
@@ -205,6 +207,7 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
                     .collect();
                 text += &format!(": {}", steps.join(", "));
             }
+
             match rule {
                 Some(AlertEvent::Recovery) => format!("{pipeline} has recovered: {text}"),
                 _ => text,

@@ -120,11 +120,13 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
             (*start, *ended),
         ));
     }
+
     let name = if archived.pipeline.is_empty() {
         "run"
     } else {
         archived.pipeline
     };
+
     let mut root = span(
         &span_id(run, "", 0),
         None,
@@ -165,6 +167,7 @@ impl Trace<'_> {
             if self.spans.len() == ATTEMPTS_MAX {
                 return;
             }
+
             // A lost attempt has no times, so it gets the start of the next attempt.
             let dated = node.attempts[index..]
                 .iter()
@@ -177,6 +180,7 @@ impl Trace<'_> {
             {
                 continue;
             }
+
             for (end, _) in node.path.match_indices('.') {
                 let parent = self
                     .parent_spans
@@ -205,6 +209,7 @@ impl Trace<'_> {
         } else {
             span_id(self.run, &node.path, attempt.number)
         };
+
         let parent = parent_of(self.run, &node.path);
         let path = format_step_path(&node.path);
         let mut span = span(&id, Some(&parent), &path, times);

@@ -210,6 +210,7 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
             ])
             .map_err(|reason| Error::new(Code::Unreachable, reason))
         };
+
         let artifacts = artifacts_in(&node.outputs);
         let listed = lister.all_files(&artifacts, &mut |path, content| {
             emit_file(&display_path(path), content.hash, content.size)

@@ -53,6 +53,7 @@ impl RunSink for CatalogPlugin {
                     "bytes": content.size,
                 }));
             }
+
             let params = json!({
                 "run_id": run.record.run_id.as_str(),
                 "artifacts": artifacts,

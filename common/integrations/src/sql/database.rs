@@ -103,6 +103,7 @@ mod tests {
         assert!(is_allowed(
             "postgresql://me:secret@DB:5432/runs?sslmode=require"
         ));
+
         for url in [
             "postgres://db/runs",
             "postgres://me@db/other",

@@ -85,6 +85,7 @@ fn a_long_run_log_is_split_into_bounded_segments() {
         };
         infos.extend(writer.push(&RunLogEntry::Node(node)).map(|(info, _)| info));
     }
+
     infos.extend(writer.finish().map(|(info, _)| info));
     assert_eq!(infos.len(), 3);
     assert!(
@@ -108,6 +109,7 @@ fn equal_frames_are_folded_and_unfolded() {
         } else {
             NodeStatus::Succeeded
         };
+
         run_log.push(RunLogEntry::Frame(FrameRecord {
             path: format!("m.{item}").into(),
             label: format!("label {item}").into(),
@@ -146,6 +148,7 @@ fn frames_with_composites_inside_are_not_folded() {
             status,
         })
     };
+
     let node = |path: &str| RunLogEntry::Node(fixture::plain_node(path));
     let inner = |path: &str| {
         RunLogEntry::Node(NodeRecord {
@@ -153,6 +156,7 @@ fn frames_with_composites_inside_are_not_folded() {
             ..fixture::plain_node(path)
         })
     };
+
     let mut run_log = vec![inner("m")];
     for outer in ["m.0", "m.1"] {
         run_log.extend([
@@ -168,6 +172,7 @@ fn frames_with_composites_inside_are_not_folded() {
         }
         run_log.push(node(&format!("{outer}.z")));
     }
+
     let folded = fold(&run_log);
     let shapes: Vec<String> = folded.iter().map(shape).collect();
     let outer = |o: &str| {
@@ -179,6 +184,7 @@ fn frames_with_composites_inside_are_not_folded() {
             format!("{o}.z"),
         ]
     };
+
     let expected: Vec<String> = ["m".to_owned()]
         .into_iter()
         .chain(outer("m.0"))

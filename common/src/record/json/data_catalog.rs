@@ -56,6 +56,7 @@ fn write_stage<W: Write>(
             Err(error) => return Err(io::Error::other(error.to_string())),
         }
     }
+
     let mut artifacts: Vec<&Artifact> = artifacts.iter().collect();
     artifacts.sort_by(|a, b| a.path().cmp(b.path()));
     for artifact in artifacts {

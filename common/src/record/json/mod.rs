@@ -104,6 +104,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         if let Some(result) = &self.header.graph.result {
             self.json.field("result", result.raw_json())?;
         }
+
         run_config::write(&mut self.json, self.header)?;
         self.write_environments()?;
         self.json.field("generation", record.generation)?;
@@ -112,6 +113,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         for (name, value) in record.context.origin_fields() {
             run_config::write_field(&mut self.json, name, &value)?;
         }
+
         step::write_parameters(
             &mut self.json,
             "parameters_at_start",

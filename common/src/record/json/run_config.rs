@@ -23,6 +23,7 @@ pub(super) fn write<W: Write>(
     let record = header.record;
     let context = &header.record.context;
     json.object_field("run_config")?;
+
     // Up to `execution_plan`, these are the fields of Magnus in its order.
     write_fields(json, &services(context))?;
     json.text_field("pipeline_file", &context.pipeline_file)?;
@@ -63,6 +64,7 @@ fn services(context: &RunContext) -> Json {
         let options = with_address(json!({ location_key: store.location }), address, "url");
         Some(service(service_type, &store.kind, options))
     };
+
     let secrets = context.secrets.as_ref();
     let tracker = match &context.tracker {
         Some(tracker) => {
@@ -72,6 +74,7 @@ fn services(context: &RunContext) -> Json {
         }
         None => service("experiment_tracker", "do-nothing", Json::Null),
     };
+
     json!({
         "executor": executor,
         "run_log_store": store("run_log_store", &context.run_log_store, "log_folder"),
@@ -198,6 +201,7 @@ fn write_section<W: Write>(
         Some(limit) => json.field("max_time", limit.0 / 1_000_000)?,
         None => json.field("max_time", "null")?,
     }
+
     json.text_field("internal_branch_name", branch)?;
     let needs = needs(section);
     json.object_field("steps")?;
@@ -251,6 +255,7 @@ fn write_step<W: Write>(
     } else {
         format!("{branch}.{name}")
     };
+
     json.object_field(name)?;
     json.text_field("type", step_type(graph, kind))?;
     json.text_field("name", name)?;
@@ -266,6 +271,7 @@ fn write_step<W: Write>(
             json.text_field(key, section.name(target))?;
         }
     }
+
     if !needs.is_empty() {
         json.array_field("needs")?;
         for need in needs {
@@ -273,11 +279,13 @@ fn write_step<W: Write>(
         }
         json.end_array()?;
     }
+
     match condition.map(|condition| &condition.when) {
         None => {}
         Some(Some(when)) => json.text_field("when", when)?,
         Some(None) => json.field("enabled", false)?,
     }
+
     match kind {
         NodeKind::Task(number) => write_task(json, graph.task(number))?,
         NodeKind::Composite(number) => write_composite(json, graph, number, &internal_name)?,
@@ -328,12 +336,14 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
         }
         Function::Noop => json.text_field("command_type", "noop")?,
     }
+
     if let Some(poll) = task.poll {
         json.object_field("poll")?;
         poll.keys()
             .try_for_each(|(key, text)| json.text_field(key, &text))?;
         json.end_object()?;
     }
+
     if !task.returns.is_empty() {
         json.array_field("returns")?;
         for value in &task.returns {
@@ -347,6 +357,7 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
         }
         json.end_array()?;
     }
+
     if let Some(arguments) = &task.arguments {
         write_with(json, arguments)?;
     }
@@ -357,6 +368,7 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
         write_strings(json, "put", &task.catalog.put)?;
         json.end_object()?;
     }
+
     write_retry_policy(json, task)?;
     if let Some(limit) = task.time_limit {
         json.text_field("timeout", &display::format_span(limit))?;
@@ -385,6 +397,7 @@ fn write_environment<W: Write>(
         }
         json.end_object()?;
     }
+
     for (key, text) in [
         ("working_dir", working_dir),
         ("container", container),
@@ -394,6 +407,7 @@ fn write_environment<W: Write>(
             json.text_field(key, text)?;
         }
     }
+
     let Some(python) = python else { return Ok(()) };
     json.object_field("python_environment")?;
     json.text_field("version", &python.version)?;
@@ -410,6 +424,7 @@ fn write_retry_policy<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Re
         task.retry_on.iter().try_for_each(|code| json.raw(code))?;
         json.end_array()?;
     }
+
     if let Some(Backoff { initial, max }) = task.backoff {
         json.object_field("backoff")?;
         json.text_field("first", &display::format_span(initial))?;
@@ -445,6 +460,7 @@ fn write_composite<W: Write>(
     if let Some(max) = composite.max_parallel() {
         json.field("max_parallel", max)?;
     }
+
     match &composite.mode {
         CompositeMode::Map {
             body,
@@ -462,6 +478,7 @@ fn write_composite<W: Write>(
                 }
                 json.text_field("failures_as", &allowance.failures_as)?;
             }
+
             write_optional(json, "index_as", index_as.as_deref())?;
             write_optional(
                 json,
@@ -580,6 +597,7 @@ fn write_items<W: Write>(json: &mut JsonWriter<W>, items: &MapItems) -> io::Resu
             json.end_object()?;
         }
     }
+
     write_optional(json, "iterate_as", items.iterate_as.as_deref())?;
     write_optional(json, "glob", items.glob.as_deref())?;
     items.batch.map_or(Ok(()), |size| json.field("batch", size))

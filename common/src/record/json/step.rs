@@ -33,6 +33,7 @@ pub(super) fn write_head<W: Write>(
     if let Some(description) = names.description(&node.path) {
         json.text_field("description", description)?;
     }
+
     json.text_field("status", display::node_status(node.status))?;
     let kind = names.kind(&node.path);
     let is_mocked = match kind {
@@ -51,6 +52,7 @@ pub(super) fn write_head<W: Write>(
     if let Some(code) = code {
         write_code_identity(json, code)?;
     }
+
     for (name, value) in &node.outputs {
         if let (Some(kind), Some(identifier)) =
             (OutputKind::CodeIdentity.name_in(name), value.as_text())
@@ -58,6 +60,7 @@ pub(super) fn write_head<W: Write>(
             write_code_identity(json, &CodeIdentity::from_worker(kind, &identifier))?;
         }
     }
+
     json.end_array()?;
     json.array_field("attempts")?;
     let arguments = match names.kind(&node.path) {
@@ -67,6 +70,7 @@ pub(super) fn write_head<W: Write>(
     for attempt in &node.attempts {
         write_attempt(json, node, attempt, arguments, header)?;
     }
+
     json.end_array()?;
     json.object_field("user_defined_metrics")?;
     for (name, value) in &node.outputs {
@@ -93,6 +97,7 @@ pub(super) fn write_tail<W: Write>(
     {
         json.field("left_behind", files.raw_json())?;
     }
+
     if let Some(status) = CacheStatus::find(&node.outputs) {
         json.field("cache", Value::from_json(&status.to_json()).raw_json())?;
     }
@@ -103,6 +108,7 @@ pub(super) fn write_tail<W: Write>(
     {
         json.field("trace", blob.raw_json())?;
     }
+
     if let Some(blob) = HostEnvironment::named_in(&node.outputs) {
         json.text_field("environment", &HostEnvironment::run_log_key(blob))?;
     }
@@ -114,6 +120,7 @@ pub(super) fn write_tail<W: Write>(
         write_time(json, "time", Some(decision.decided_at))?;
         json.end_object()?;
     }
+
     if let Some(mark) = SuccessMark::find(&node.outputs) {
         json.object_field("marked_succeeded")?;
         json.text_field("by", &mark.user)?;
@@ -121,6 +128,7 @@ pub(super) fn write_tail<W: Write>(
         write_time(json, "time", Some(mark.marked_at))?;
         json.end_object()?;
     }
+
     write_parameters(json, "outputs", &node.outputs)?;
     match node.end_index {
         Some(index) => json.field("ended_index", index)?,
@@ -188,6 +196,7 @@ fn write_attempt<W: Write>(
         Some(arguments) => write_attempt_arguments(json, attempt, arguments)?,
         None => write_attempt_parameters(json, attempt, header)?,
     }
+
     let context = &header.record.context;
     write_snapshot(
         json,
@@ -198,6 +207,7 @@ fn write_attempt<W: Write>(
         Some(code) => write_code_identity(json, code)?,
         None => json.raw("null")?,
     }
+
     json.text_field("worker", &attempt.worker)?;
     json.text_field("last_lines", &attempt.last_lines)?;
     json.key("usage")?;
@@ -205,6 +215,7 @@ fn write_attempt<W: Write>(
         Some(usage) => write_usage(json, usage)?,
         None => json.raw("null")?,
     }
+
     json.key("log")?;
     // The range of a truncated log is unknown.
     match attempt.log.filter(|range| !range.is_truncated()) {
@@ -218,6 +229,7 @@ fn write_attempt<W: Write>(
             json.end_object()?;
         }
     }
+
     json.field("granted_index", attempt.grant_index)?;
     if has_ended {
         json.field("recorded_index", attempt.record_index)?;
@@ -303,6 +315,7 @@ fn write_attempt_parameters<W: Write>(
             omitted.push(&**name);
         }
     }
+
     for (name, value) in overlay {
         json.field(name, value.raw_json())?;
     }

@@ -76,12 +76,14 @@ impl<'a> StepIndex<'a> {
         let Some(rest) = rest else {
             return Some((section, node));
         };
+
         let kind = self.graph.section(section).kind(node);
         let NodeKind::Composite(composite) = kind else {
             return None;
         };
         let (key, rest) = rest.split_once('.')?;
         let frames = self.graph.composite(composite).frames_with_key(key);
+
         // Of several generated sections, the newest counts.
         frames
             .into_iter()

@@ -23,17 +23,20 @@ pub fn write_summary<W: Write>(json: &mut JsonWriter<W>, summary: &RunSummary) -
     if !summary.partition.is_empty() {
         json.text_field("partition", &summary.partition)?;
     }
+
     if is_interrupted {
         json.field("dag_hash", "null")?;
     } else {
         json.text_field("dag_hash", &summary.graph.to_string())?;
     }
+
     json.field("generation", summary.generation)?;
     json.text_field("submitted", &summary.submitted_at.rfc3339())?;
     match summary.ended_at {
         Some(ended) => json.text_field("ended", &ended.rfc3339())?,
         None => json.field("ended", "null")?,
     }
+
     if is_interrupted {
         json.field("counts", "null")?;
     } else {

@@ -24,6 +24,7 @@ pub(in crate::record) fn graph() -> Graph {
         mutex: None,
         ..Task::default()
     };
+
     let mut root = SectionBuilder::default();
     let extract = root.node("extract", crate::graph::NodeKind::Task(TaskNo(0)), true);
     let map = root.node("m", crate::graph::NodeKind::Composite(CompositeNo(0)), true);
@@ -63,6 +64,7 @@ fn render(entries: Vec<RunLogEntry>, is_interrupted: bool) -> io::Result<serde_j
     } else {
         &record
     };
+
     let header = RunLogHeader {
         record,
         graph: &graph,
@@ -108,6 +110,7 @@ fn magnus_keys_come_first_and_in_their_order() {
         "code_identifier code_identifier_type code_identifier_dependable code_identifier_url \
          code_identifier_message"
     );
+
     let attempt = &step["attempts"][0];
     assert_eq!(
         keys(attempt),
@@ -116,6 +119,7 @@ fn magnus_keys_come_first_and_in_their_order() {
     );
     assert_eq!(attempt["status"], "FAIL");
     assert_eq!(attempt["message"], "exit 1");
+
     let usage = serde_json::json!({
         "cpu_seconds": 0.0042,
         "peak_memory_bytes": 31_000_000,
@@ -142,12 +146,14 @@ fn map_items_are_listed_under_branches_with_their_text() {
     let map = &document["steps"]["m"];
     assert_eq!(map["step_type"], "map");
     assert_eq!(keys(&map["branches"]), "m.0 m.1");
+
     let branch = &map["branches"]["m.1"];
     assert_eq!(keys(branch), "internal_name status label steps");
     assert_eq!(
         (&branch["status"], &branch["label"]),
         (&"FAIL".into(), &"2".into())
     );
+
     let inner = &branch["steps"]["m.1.w"];
     assert_eq!(
         (&inner["name"], &inner["internal_name"]),
@@ -162,6 +168,7 @@ fn the_configuration_contains_the_graph_as_a_dag() {
     let document = render(Vec::new(), true).unwrap();
     assert_eq!(document["status"], "INTERRUPTED");
     assert_eq!(document["state"], "interrupted");
+
     let configuration = &document["run_config"];
     assert_eq!(
         keys(configuration),
@@ -170,6 +177,7 @@ fn the_configuration_contains_the_graph_as_a_dag() {
     );
     assert_eq!(configuration["executor"]["service_name"], "local");
     assert_eq!(configuration["submitter"]["name"], "anna");
+
     let dag = &configuration["dag"];
     assert_eq!(
         keys(dag),
@@ -179,9 +187,11 @@ fn the_configuration_contains_the_graph_as_a_dag() {
         (&dag["start_at"], &dag["name"]),
         (&"extract".into(), &"hello".into())
     );
+
     let map = &dag["steps"]["m"];
     assert_eq!(map["needs"], serde_json::json!(["extract"]));
     assert_eq!(map["is_composite"], true);
+
     let inner = &map["branch"]["steps"]["w"];
     assert_eq!(inner["internal_name"], "m.map_variable_placeholder.w");
     assert_eq!(inner["command"], "square");
@@ -203,6 +213,7 @@ fn a_long_initial_value_is_not_repeated_at_each_attempt() {
     for entry in fixture::run_log() {
         writer.entry(entry).unwrap();
     }
+
     let document: serde_json::Value = serde_json::from_slice(&writer.finish().unwrap()).unwrap();
     let attempt = &document["steps"]["extract"]["attempts"][0];
     assert_eq!(attempt["parameters"], serde_json::json!({"n": 4, "x": 1}));

@@ -45,6 +45,7 @@ pub(super) fn critical_nodes(graph: &Graph, number: SectionNo, ends: &[NodeEnd])
             .condition(number, node)
             .is_some_and(|it| it.ends_section)
     };
+
     let reached = || section.nodes().filter(|node| !end(*node).is_skipped);
     // A finalizer depends on all other steps, without edges.
     let before_finalizers = reached()
@@ -61,6 +62,7 @@ pub(super) fn critical_nodes(graph: &Graph, number: SectionNo, ends: &[NodeEnd])
             *latest = (*latest).max(ranked(node));
         }
     }
+
     let mut is_critical = vec![false; ends.len()];
     let mut next = reached().filter_map(ranked).max();
     while let Some((.., node)) = next {

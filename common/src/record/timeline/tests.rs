@@ -98,6 +98,7 @@ fn rows_with(
         let approval = NodeKind::Wait(crate::ids::WaitNo(0));
         graph.sections[0].map_kinds(|kind| if kind == old_kind { approval } else { kind });
     }
+
     let mut run_log = fixture::run_log();
     for entry in &mut run_log {
         if let RunLogEntry::Node(node) = entry
@@ -106,6 +107,7 @@ fn rows_with(
             change(node);
         }
     }
+
     let query = TimelineQuery {
         limit: 10,
         ..TimelineQuery::default()
@@ -206,9 +208,11 @@ fn steps_of_an_iteration_are_ready_when_the_iteration_before_has_ended() {
             rows[0].ready_at.unwrap().0 - SUBMIT_TIME
         })
     };
+
     let mut graph = graph();
     let body = SectionNo(1);
     assert_eq!(ready(&graph), [10_299, 10_299], "map items are independent");
+
     graph.composites[0].mode = CompositeMode::Loop {
         body,
         max_iterations: 2,
@@ -225,6 +229,7 @@ fn a_frame_lasts_until_an_approval_inside_is_decided() {
     let RunLogEntry::Node(first) = &mut run_log[3] else {
         panic!("the step of frame 0")
     };
+
     first.approval = approved(decided_at);
     let query = TimelineQuery {
         path: "m".into(),
@@ -265,6 +270,7 @@ fn the_critical_path_follows_the_dependency_that_ended_last() {
     for (from, to) in [(slow, join), (quick, join), (quick, side)] {
         section.edge(from, EdgeKind::Needs, to);
     }
+
     let graph = Graph {
         sections: vec![section.finish()],
         ..Graph::default()

@@ -132,6 +132,7 @@ impl Transfer<'_> {
             Ok(response) => response,
             Err(error) => return Err(self.explain(&error).await),
         };
+
         // Not every server evaluates `If-Match`.
         if !self.is_pinned(&response.meta) {
             return Err(self.stale("has changed"));
@@ -151,6 +152,7 @@ impl Transfer<'_> {
                 .map_err(write_error)?;
             range.start += length;
         }
+
         if range.is_empty() {
             return Ok(Ok(()));
         }

@@ -71,6 +71,7 @@ pub(super) async fn list(store: &dyn ObjectStore, url: &ObjectUrl) -> Result<Tre
         }
         entries.push(Entry::file(path, pin(url, object)?));
     }
+
     if entries.is_empty() {
         let error = Error::new(Code::NotFound, format!("no objects found below {url}"));
         return Err(match head(store, url, &url.key).await {
@@ -80,6 +81,7 @@ pub(super) async fn list(store: &dyn ObjectStore, url: &ObjectUrl) -> Result<Tre
             _ => error.with_help("check the prefix; it must end at a `/` in the keys"),
         });
     }
+
     drop_parent_markers(url, &mut entries)?;
     find_empty_directories(store, url, &mut entries).await?;
     Tree::new(entries).map_err(|error| error.at(url.to_string()))
@@ -189,6 +191,7 @@ fn pin(input: &ObjectUrl, object: ObjectMeta) -> Result<FileContent, Error> {
             .with_detail("the server reports neither an ETag nor a version")
             .with_help("download the data, and pass its path"));
     }
+
     let e_tag = e_tag.map(|e_tag| unquoted(&e_tag).to_owned());
     let object = BucketObject {
         url,

@@ -89,6 +89,7 @@ impl Bucket {
         let provider = Provider::of(url)?;
         let location = &url[provider.scheme().len()..];
         let (name, rest) = location.split_once('/').unwrap_or((location, ""));
+
         // Clients put the name into host names and paths without escaping it.
         let is_name = name.starts_with(|first: char| first.is_ascii_alphanumeric())
             && name
@@ -122,6 +123,7 @@ impl Bucket {
                 .with_timeout_disabled()
                 .with_read_timeout(READ_TIMEOUT)
         };
+
         Ok(match self.provider {
             Provider::S3 => {
                 let mut builder = AmazonS3Builder::from_env().with_bucket_name(&self.name);

@@ -41,6 +41,7 @@ fn an_allowed_prefix_covers_whole_segments_of_one_bucket() {
             .and_then(|url| allowed.check(&url))
             .is_ok()
     };
+
     for text in [
         "s3://data/raw",
         "s3://data/raw/a/b",
@@ -49,6 +50,7 @@ fn an_allowed_prefix_covers_whole_segments_of_one_bucket() {
     ] {
         assert!(is_allowed(text), "{text}");
     }
+
     for text in [
         "s3://data/raw2/a",
         "s3://data/raw/../secret",
@@ -101,6 +103,7 @@ fn a_listing_keeps_odd_keys_and_empty_files_but_no_markers() {
         paths,
         ["_SUCCESS", "day=1/50% ü?#*.csv", "day=1.txt"].map(Path::new)
     );
+
     let content = tree.resolve_file(paths[1]).unwrap();
     let FileLocation::Bucket(object) = &content.location else {
         panic!("{content:?}")
@@ -119,6 +122,7 @@ fn a_prefix_that_is_no_directory_is_explained() {
         list(&store, "s3://b/ra").unwrap_err().message,
         "no objects found below s3://b/ra"
     );
+
     let file = runtime()
         .unwrap()
         .block_on(pin::look_up(&store, &url("s3://b/raw")));
@@ -141,6 +145,7 @@ fn only_the_pinned_version_is_downloaded() {
         let FileLocation::Bucket(object) = content.location else {
             panic!("{content:?}")
         };
+
         let download = Download {
             object,
             size: content.size,
@@ -161,6 +166,7 @@ fn only_the_pinned_version_is_downloaded() {
             message,
             "s3://b/large has changed since the run was submitted"
         );
+
         store.delete(&url.key).await.unwrap();
         let message = run_all(&transfers).await.unwrap_err().message;
         assert_eq!(

@@ -54,6 +54,7 @@ impl WatchedPrefix {
         if is_url(text) {
             return ObjectUrl::parse(text).map(WatchedPrefix::Bucket);
         }
+
         let is_plain = |path: &&Path| {
             path.is_absolute() && path.components().all(|part| part != Component::ParentDir)
         };
@@ -165,6 +166,7 @@ async fn list_bucket<T>(
         if path.is_empty() || path.ends_with("_$folder$") {
             continue;
         }
+
         let tag = object
             .e_tag
             .as_deref()
@@ -179,6 +181,7 @@ async fn list_bucket<T>(
         }) else {
             continue;
         };
+
         // The marker `DIR/` is listed as `DIR`. Only a request tells it from an empty object.
         if object.size > 0 || head(store, url, &object.location).await?.is_some() {
             selected.push(item);
@@ -216,6 +219,7 @@ fn walk(
         if name.starts_with('.') || name.contains(char::is_control) || path.len() > PATH_BYTES_MAX {
             continue;
         }
+
         let stat = match statat(directory, name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => continue,
             stat => stat?,
@@ -289,6 +293,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "").unwrap();
         }
+
         symlink("../private", dir.path().join("in/link")).unwrap();
         symlink("../private/key", dir.path().join("in/key")).unwrap();
         let prefix = |name: &str| WatchedPrefix::Directory(dir.path().join(name));
@@ -298,6 +303,7 @@ mod tests {
                 .list(&allowed, |it| Some(it.path))
                 .map_err(|error| error.code)
         };
+
         assert_eq!(list("in"), Ok(vec!["sub/a".to_owned()]));
         assert_eq!(list("in/link"), Err(Code::Storage));
         assert_eq!(list("in/missing"), Err(Code::NotFound));

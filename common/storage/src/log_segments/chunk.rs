@@ -96,6 +96,7 @@ impl ChunkBuilder {
                 header
             }
         };
+
         self.bytes.extend_from_slice(bytes);
         let start = header + RECORD_HEADER_BYTES;
         let length = (self.bytes.len() - start) as u32;
@@ -237,10 +238,12 @@ mod tests {
         body.push(text(Stdout, 1_008, 0, b"c"));
         body.push(text(Stdout, 1_008, 9, b"after a gap"));
         assert_eq!(body.payload.output, 22);
+
         let mut out = b"before".to_vec();
         let length = body.seal_into(&mut out) as usize;
         assert_eq!(out.len(), 6 + length);
         assert!(body.is_empty());
+
         out.extend(b"after");
         let (fence, records, rest) = open_first(&out[6..]).unwrap();
         let expected = [
@@ -266,11 +269,13 @@ mod tests {
                 text(LogStream::Stdout, 5, 0, b"y"),
             ]
         };
+
         let mut body = ChunkBuilder::new(Fence(258));
         let mut out = Vec::new();
         for record in records() {
             body.push(record);
         }
+
         body.seal_into(&mut out);
         let golden = dagmar_golden::frozen("log-chunk-v1.bin", &out);
         let (fence, read, _) = open_first(&golden).unwrap();

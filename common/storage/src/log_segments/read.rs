@@ -146,6 +146,7 @@ pub fn redact(
     if stat.map_err(LogSegmentError::Read)? < since {
         return Ok(());
     }
+
     let chunks = chunks_in(directory, number)?;
     let mut chunks = chunks
         .iter()
@@ -154,6 +155,7 @@ pub fn redact(
     if chunks.peek().is_none() {
         return Ok(());
     }
+
     let path = segment_path(directory, number);
     let file = File::options()
         .read(true)
@@ -173,6 +175,7 @@ pub fn redact(
         file.write_all_at(&redacted, range.start)
             .map_err(LogSegmentError::Read)?;
     }
+
     // The age of a segment decides when it is removed.
     file.set_modified(written)
         .and_then(|()| file.sync_all())
@@ -240,6 +243,7 @@ fn walk(
         }
         Err(error) => return Err(LogSegmentError::Read(error)),
     };
+
     // Most attempts write little, and a reader may visit thousands of them.
     let size = (range.end - range.start).min(READ_BYTES as u64) as usize;
     let mut buffer = vec![0; size];
@@ -256,6 +260,7 @@ fn walk(
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(LogSegmentError::Read(error)),
         };
+
         filled += read;
         let mut rest = &buffer[..filled];
         while !rest.is_empty() {
@@ -273,6 +278,7 @@ fn walk(
                 Err(error) => return Err(LogSegmentError::Damaged(number, error)),
             }
         }
+
         let used = filled - rest.len();
         if read == 0 {
             // A file truncated between two chunks looks intact; only the range reveals the loss.
@@ -288,6 +294,7 @@ fn walk(
                 )),
             };
         }
+
         buffer.copy_within(used..filled, 0);
         filled -= used;
         next += used as u64;

@@ -98,6 +98,7 @@ impl SharedStore {
                 return Err(self.error("reading", &directory_error(error)));
             }
         };
+
         let copy_and_hash = move || {
             let mut options = File::options();
             let options = options.read(true).write(true).create(true).truncate(true);
@@ -133,6 +134,7 @@ impl SharedStore {
                 let request = tokio::spawn(async move { store.get_range(&key, range).await });
                 requests.push_back((length, request));
             }
+
             let Some((length, request)) = requests.pop_front() else {
                 return Ok(Some(Digest(hash.finalize().into())));
             };
@@ -140,6 +142,7 @@ impl SharedStore {
             if part.len() as u64 != length {
                 return Ok(None);
             }
+
             let append = move || {
                 hash.update(&part);
                 file.write_all(&part).map(|()| (file, hash))

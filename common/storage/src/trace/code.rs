@@ -46,6 +46,7 @@ impl TracedCode {
                 }
                 _ => None,
             };
+
             if let Some(hash) = hash {
                 modules.push(ImportedModule {
                     path: path.as_path(),
@@ -55,6 +56,7 @@ impl TracedCode {
                     .push(same.len() == 1 && matches!(observed, Observation::Module(_)));
             }
         }
+
         if !are_only_imported.contains(&true) || modules.len() > MODULES_MAX {
             return TracedCode::default();
         }

@@ -74,6 +74,7 @@ impl Comparison {
                     .unwrap_or(changes),
                 _ => changes,
             };
+
             match input.changes(view, salt).map(refine) {
                 Some(changes) => comparison.add(changes),
                 None => _ = comparison.unknown.get_or_insert_with(|| input.path.clone()),
@@ -112,6 +113,7 @@ impl Input {
             let is_same = current == FileState::Absent || current.hash() == Some(hash);
             Some((current, is_same))
         };
+
         let (current, is_same) = match observed {
             Observation::Listing(listing) => return listing.changes(path, view),
             Observation::Module(hash) => {
@@ -127,6 +129,7 @@ impl Input {
                 (current, is_same)
             }
         };
+
         let change = match (observed, current) {
             _ if is_same => return Some(Vec::new()),
             (Observation::State(FileState::Absent) | Observation::AbsentOrEmpty, _) => {
@@ -159,6 +162,7 @@ impl Listing {
             FileState::Absent => return Some(vec![Change::Removed(path.clone())]),
             _ => return Some(vec![Change::Modified(path.clone())]),
         };
+
         let only_in = |names: &[EntryName], others: &[EntryName], change: fn(_) -> _| {
             let names = names
                 .iter()

@@ -95,6 +95,7 @@ impl FileHashes {
                 FileState::Special
             })
         };
+
         let metadata = match fs::symlink_metadata(path) {
             Ok(metadata) => metadata,
             Err(error) => return state_of_error(error).map(|state| (state, None)),
@@ -110,12 +111,14 @@ impl FileHashes {
         if let Some(known) = recent.or_else(persisted) {
             return Ok(known);
         }
+
         let started_at = SystemTime::now();
         let file = checked(open_outside_proc(path, FLAGS)?.into())?;
         let digest = hash(file.try_clone()?)?;
         if FileStamp::of(&file.metadata()?) != stamp {
             return Err(io::Error::other("the file changed while it was read"));
         }
+
         if stamp.if_settled(started_at) == stamp {
             let mut recent = self.recent();
             if recent.len() >= RECORDS_MAX {

@@ -299,6 +299,7 @@ where
         )
         .with_detail(reason.to_string())
     };
+
     let file = source.open_for_loading(blob)?;
     let _charge = Load::for_file(source.load_budget(), &file, TRACE_COPIES)?;
     let bytes = regular_file::read(file, TRACE_BYTES_MAX);

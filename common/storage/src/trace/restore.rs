@@ -55,6 +55,7 @@ impl Restoration {
             if write.state.matches(&current, salt).ok_or_else(unknown)? {
                 continue;
             }
+
             let entry = stored.get(path.as_path()).filter(|entry| {
                 entry
                     .content()
@@ -68,6 +69,7 @@ impl Restoration {
             if !path.is_in_project() || is_project || needs_content && entry.is_none() {
                 return Err(Conflict::NotStored(path.clone()));
             }
+
             let lost = match &current {
                 FileState::Absent | FileState::Link(_) => None,
                 FileState::File { hash, .. } if is_held(path, *hash) => None,
@@ -80,6 +82,7 @@ impl Restoration {
                 }
                 _ => Some(path.clone()),
             };
+
             if let Some(lost) = lost {
                 return Err(Conflict::WouldLose(lost));
             }
@@ -122,6 +125,7 @@ impl Restoration {
             let path = locate(&project, &write.path)?;
             remove(&path).map_err(|error| Error::storage("remove", &path, &error))?;
         }
+
         if !self.files.is_empty() {
             Unpacker::new(source, Existing::ReplaceFiles)
                 .unpack(&Tree::new(self.files)?, &project)?;

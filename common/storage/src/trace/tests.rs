@@ -80,6 +80,7 @@ fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
         let changes = Comparison::with_code(&inputs, &code, &view, None).changes;
         Vec::from_iter(changes.iter().map(Change::to_string)).join(", ")
     };
+
     let edits = [["3", "4"], ["2", "4"], ["1", "4"], ["3", "("]];
     assert_eq!(
         edits.map(|edit| compare(std::slice::from_ref(&imported), edit)),
@@ -90,12 +91,14 @@ fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
             "flow.py changed"
         ]
     );
+
     // The step has imported the snapshot's version, and read the edited one.
     let read = ("flow.py", Observation::State(file(&flow.replace('3', "4"))));
     assert_eq!(
         compare(&[read, imported.clone()], ["3", "4"]),
         "flow.py changed"
     );
+
     let plugin = ("plugin.py", Observation::State(file("other()")));
     assert_eq!(
         compare(&[imported, plugin], ["3", "4"]),
@@ -235,6 +238,7 @@ fn a_view_reads_nothing_through_proc() {
     };
     assert_eq!(hash("closed/key"), Some(Digest::of(b"1")));
     assert_eq!([hash("link/key"), hash("/proc/self/maps")], [None, None]);
+
     let count = |path: &str| view.list(&TracedPath::new(path)).map(|names| names.len());
     assert_eq!(
         [count("closed"), count("link"), count("/proc/self/fd")],

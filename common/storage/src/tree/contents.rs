@@ -101,6 +101,7 @@ impl<'a> ContentReader<'a> {
                 .with_detail("inputs in buckets are pinned, not copied"));
             }
         };
+
         if self.packs.len() >= OPEN_PACKS_MAX && !self.packs.contains_key(&pack) {
             self.packs.clear();
         }
@@ -116,6 +117,7 @@ impl<'a> ContentReader<'a> {
                 return own.flatten().ok_or(error);
             }
         };
+
         // A listing could claim any hash for any part of a pack.
         let mut bytes = vec![0; size.min(PACKED_FILE_BYTES_MAX) as usize];
         match file.read_exact_at(&mut bytes, offset.into()) {
@@ -186,6 +188,7 @@ impl<'a> StoredContents<'a> {
                 File::open(self.store.path(*blob)).and_then(|mut it| it.read_exact(&mut start));
             read.is_ok() && format::is_node_header(&start)
         };
+
         let nodes = self
             .store
             .list()

@@ -82,6 +82,7 @@ pub(super) fn encode(
         encoding::encode_into(&node, &mut body);
         store(envelope::seal(EnvelopeKind::TreeNode, VERSION, &body))
     };
+
     if first_leaf_length(entries) == entries.len() {
         return store_node(Node::Leaf(Leaf::of(entries)));
     }
@@ -160,6 +161,7 @@ impl EntryReader {
                 |path: &Path| first <= path && next.is_none_or(|it| path < path_of(&it.0));
             first.starts_with(path) || path.ancestors().any(contains)
         };
+
         let needed = (0..leaves.len()).filter(is_needed).map(|it| leaves[it].1);
         reader.leaves = needed.collect::<Vec<_>>().into_iter();
         Ok(reader)
@@ -177,6 +179,7 @@ impl EntryReader {
             let Some(blob) = self.leaves.next() else {
                 return Ok(None);
             };
+
             match read_node(source, blob)? {
                 (Node::Leaf(leaf), charge) if !leaf.entries.is_empty() => {
                     self.load(leaf, charge)?
@@ -229,6 +232,7 @@ fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<(Node, Charge), Er
     let file = source.open_for_loading(blob)?;
     let charge = Load::for_file(source.load_budget(), &file, NODE_COPIES)?;
     let bytes = regular_file::read(file, NODE_BYTES_MAX);
+
     // Garbage collection skips a malformed listing, so a failed read must not look like one.
     let bytes = bytes.map_err(|error| match error.kind() {
         ErrorKind::FileTooLarge => malformed(&error),
@@ -302,6 +306,7 @@ impl Leaf {
                         }
                         FileLocation::Unstored => StoredLocation::Unstored,
                     };
+
                     let hash = *hash;
                     let size = *size;
                     let is_executable = *is_executable;
@@ -385,6 +390,7 @@ mod tests {
             writer.commit().unwrap();
             read_node(&store, blob).is_ok()
         };
+
         let leaf = |packs, entries| {
             let packs = vec![
                 Pack {
@@ -398,6 +404,7 @@ mod tests {
                 .collect();
             is_read(Node::Leaf(Leaf { packs, entries }))
         };
+
         let branch = |leaves| is_read(Node::Branch(vec![(Vec::new(), Digest::default()); leaves]));
         assert!(leaf(LEAF_ENTRIES_MAX, LEAF_ENTRIES_MAX) && branch(BRANCH_LEAVES_MAX));
         assert!(!leaf(LEAF_ENTRIES_MAX + 1, 1) && !leaf(1, LEAF_ENTRIES_MAX + 1));
@@ -429,6 +436,7 @@ mod tests {
                 },
             )
         };
+
         let leaf = vec![
             file("a", FileLocation::Blob),
             file("b", FileLocation::Packed { pack, offset: 5 }),
@@ -458,6 +466,7 @@ mod tests {
                 root = bytes;
                 Ok(blob)
             };
+
             encode(&entries, &mut store_node).unwrap();
             writer.commit().unwrap();
             let golden = Digest::of(&dagmar_golden::frozen(name, &root));

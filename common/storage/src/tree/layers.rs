@@ -118,6 +118,7 @@ impl Overlay {
                 rest,
             });
         }
+
         source.prefetch(&roots)?;
         Ok(Overlay {
             path: path.to_owned(),
@@ -136,6 +137,7 @@ impl Overlay {
                 .pop_if(|(upper, _)| !entry.path.starts_with(upper))
                 .is_some()
             {}
+
             let floor = self.above.last().map_or(0, |(_, floor)| *floor);
             if layer < floor || entry.path.as_os_str().is_empty() {
                 continue;
@@ -145,6 +147,7 @@ impl Overlay {
             } else {
                 layer
             };
+
             self.above.push((entry.path.clone(), floor));
             let previous = self
                 .pending
@@ -177,6 +180,7 @@ impl Overlay {
                 open
             }
         };
+
         let (base, reader) = &mut *open;
         let Some(Entry { path, kind }) = reader.next(source)? else {
             return Ok(());
@@ -185,6 +189,7 @@ impl Overlay {
         if self.loaded > LOADED_ENTRIES_MAX {
             return Err(too_large());
         }
+
         let entry = Entry {
             path: base.join(path).into(),
             kind,

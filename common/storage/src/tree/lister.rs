@@ -91,6 +91,7 @@ impl ArtifactLister for StoreLister<'_> {
                 patterns: patterns.to_vec(),
             },
         };
+
         selection
             .entries
             .iter()
@@ -112,6 +113,7 @@ impl ArtifactLister for StoreLister<'_> {
                 values: kinds.map(|kind| kind.map(describe)),
             });
         };
+
         self.for_each_visible(right, &mut |right| {
             while let Some(removed) = left.next_if(|left| left.path < right.path) {
                 report(&removed.path, [Some(&removed.kind), None]);

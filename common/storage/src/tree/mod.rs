@@ -177,6 +177,7 @@ impl Tree {
             load.grow(entry_bytes)?;
             entries.push(entry);
         }
+
         Ok(Tree {
             entries,
             charge: load.finish(),
@@ -252,6 +253,7 @@ impl Tree {
             else {
                 return Some(path);
             };
+
             path = through_link(&path, link, target);
             if path.as_os_str().len() > TREE_PATH_BYTES_MAX {
                 break;
@@ -361,6 +363,7 @@ impl Validator {
         if !is_plain_path(path) {
             return reject("is not a plain relative path");
         }
+
         // A path sorts directly before its descendants. Without this check, a file could be written
         // through a link.
         if self
@@ -370,6 +373,7 @@ impl Validator {
         {
             return reject("is out of order, repeated, or below a file or link");
         }
+
         if matches!(kind, EntryKind::Link(target) if !stays_inside(path, target)) {
             return reject("is a link that points outside the directory");
         }
@@ -379,6 +383,7 @@ impl Validator {
         if self.entries > TREE_ENTRIES_MAX || self.name_bytes > TREE_NAMES_BYTES_MAX {
             return Err(too_large());
         }
+
         path.as_ref()
             .clone_into(self.previous.get_or_insert_default());
         Ok(())
@@ -413,6 +418,7 @@ pub fn stays_inside(link: &Path, target: &Path) -> bool {
     while components.next_if_eq(&Component::ParentDir).is_some() {
         up += 1;
     }
+
     let bytes = target.as_os_str().as_bytes();
     up <= depth
         && components.all(|component| matches!(component, Component::Normal(_)))

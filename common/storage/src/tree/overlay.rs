@@ -40,6 +40,7 @@ pub fn select(
                 .follow_links(&entry.path)
                 .is_some_and(|it| tree.below(&it).is_empty())
     };
+
     let dangling: Vec<usize> = (0..tree.entries.len())
         .filter(|index| is_dangling(&tree.entries[*index]))
         .collect();

@@ -46,6 +46,7 @@ impl Fixture {
         for (_, file) in earlier.iter().flat_map(|it| it.tree.files()) {
             writer.reuse(file);
         }
+
         let mut walk = Walk::new(&root);
         walk.may_follow = Box::new(|_| true);
         for found in walk {
@@ -60,6 +61,7 @@ impl Fixture {
                 Found::EmptyDir => EntryKind::EmptyDir,
                 Found::Unsupported(reason) => panic!("{}", reason.error(&path)),
             };
+
             writer
                 .add_entry(Entry {
                     path: path.into(),
@@ -67,6 +69,7 @@ impl Fixture {
                 })
                 .unwrap();
         }
+
         let stored = writer
             .finish(&mut |path| File::open(root.join(path)))
             .unwrap();
@@ -181,6 +184,7 @@ fn a_changed_file_is_all_that_is_stored_again() {
     fixture.write_many("in", 3_000);
     let first = fixture.put("in", None);
     assert!(first.blobs.len() < 30, "{} blobs", first.blobs.len());
+
     let before = fixture.stored_bytes();
     fixture.write("in/01500", "changed");
     let second = fixture.put("in", Some(&first));
@@ -196,6 +200,7 @@ fn a_changed_file_is_all_that_is_stored_again() {
         second.reference.hash,
         fixture.put("in", None).reference.hash
     );
+
     fixture.get(&second, "out").unwrap();
     assert_eq!(fs::read(fixture.path("out/01500")).unwrap(), b"changed");
 }
@@ -209,6 +214,7 @@ fn packs_that_are_mostly_unused_missing_or_corrupt_are_not_reused() {
     let [pack] = Vec::from_iter(all.tree.content_blobs())[..] else {
         panic!("one pack")
     };
+
     assert!(!fixture.put("few", Some(&all)).blobs.contains(&pack));
     fixture.store.remove(&[pack]).unwrap();
     fixture
@@ -252,6 +258,7 @@ fn a_listing_cannot_lie_about_a_packed_file() {
         ..files[0].clone()
     };
     assert!(ContentReader::new(&fixture.store).read(&forged).is_err());
+
     let claimed = TreeRef {
         hash: Digest::of(b"another directory"),
         ..stored.reference
@@ -274,6 +281,7 @@ fn the_files_of_a_missing_pack_may_be_blobs_of_their_own() {
             .iter()
             .all(|hash| StoredContents::new(&fixture.store).holds(*hash))
     );
+
     fixture
         .store
         .remove(&Vec::from_iter(stored.tree.content_blobs()))
@@ -283,6 +291,7 @@ fn the_files_of_a_missing_pack_may_be_blobs_of_their_own() {
         fixture.get(&stored, "out").unwrap_err().code,
         Code::NotFound
     );
+
     let mut writer = fixture.store.writer().unwrap();
     writer.add_file(&fixture.path("in/00000")).unwrap();
     writer.add_file(&fixture.path("in/00001")).unwrap();
@@ -403,6 +412,7 @@ fn the_last_artifact_with_a_path_wins() {
         (at("out/d/x"), at("out/g")),
         (String::new(), "out/g/new=3".to_owned())
     );
+
     let selected = select(
         &fixture.store,
         &artifacts,
@@ -441,6 +451,7 @@ fn any_part_of_a_large_listing_can_be_read_and_all_blobs_are_referenced() {
         .unwrap();
     writer.commit().unwrap();
     assert!(stored.blobs.len() > 4);
+
     for (path, expected) in [
         ("", 20_000),
         ("3", 2_857),
@@ -462,6 +473,7 @@ fn any_part_of_a_large_listing_can_be_read_and_all_blobs_are_referenced() {
         .unwrap();
         assert_eq!(count, expected, "{path}");
     }
+
     let mut visited = BTreeMap::new();
     let mut visit = |used: BlobUse| _ = visited.insert(used.blob(), used);
     References::new(&fixture.store, &mut visit)

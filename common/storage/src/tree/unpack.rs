@@ -83,6 +83,7 @@ impl<'a> Unpacker<'a> {
                     .map(|it| it.len())
             }
         };
+
         let mut footprint = Footprint::default();
         let mut previous = Path::new("");
         for entry in tree.entries() {
@@ -94,6 +95,7 @@ impl<'a> Unpacker<'a> {
             for _ in new_dirs.filter(|dir| size_in_place(dir).is_none()) {
                 footprint.add_entry(0);
             }
+
             let size = entry.content().map_or(0, |content| content.size);
             match size_in_place(&entry.path) {
                 None => footprint.add_entry(size),
@@ -167,6 +169,7 @@ impl Job<'_> {
             Some((last, real)) if dir.starts_with(last) => (real.clone(), last.iter().count()),
             _ => (PathBuf::new(), 0),
         };
+
         for name in dir.iter().skip(rest) {
             real.push(name);
             let path = self.root.join(&real);
@@ -178,6 +181,7 @@ impl Job<'_> {
                     continue;
                 }
             }
+
             if !path.is_dir() {
                 self.remove_obstacle(entry, &path, Existing::ReplaceAll)?;
                 fs::create_dir(&path).map_err(to_error)?;
@@ -201,12 +205,14 @@ impl Job<'_> {
         } else {
             fs::symlink_metadata(path).ok()
         };
+
         if found
             .as_ref()
             .is_some_and(|found| has_content(path, found, content))
         {
             return Ok(());
         }
+
         if !content.is_available() {
             let message = format!("artifact `{}` is unavailable", display_path(name));
             return Err(Error::new(Code::NotFound, message).with_detail(HASH_ONLY));
@@ -222,6 +228,7 @@ impl Job<'_> {
                 },
             )?;
         }
+
         if is_private {
             let mode = if content.is_executable { 0o777 } else { 0o666 };
             let create = || {
@@ -231,6 +238,7 @@ impl Job<'_> {
                     .mode(mode)
                     .open(path)
             };
+
             let file = match create() {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                     self.remove_obstacle(name, path, Existing::ReplaceAll)?;
@@ -240,6 +248,7 @@ impl Job<'_> {
             };
             return self.fill(&file.map_err(to_error)?, path, content, true);
         }
+
         // A concurrent reader must never see a partial file.
         let file = AtomicFile::create(path).map_err(to_error)?;
         self.fill(file.as_file(), file.temp_path(), content, false)?;
@@ -269,6 +278,7 @@ impl Job<'_> {
             let is_due = !may_defer || self.downloads.len() == DOWNLOAD_BATCH;
             return if is_due { self.download() } else { Ok(()) };
         }
+
         self.reader.copy(content, file, path)?;
         let modified = self
             .options
@@ -325,6 +335,7 @@ impl Job<'_> {
             (_, Existing::ReplaceAll) => "one is a file and the other is a directory",
             (_, _) => "the existing file has different content",
         };
+
         let message = format!(
             "cannot write `{}`: it conflicts with {}",
             display_path(name),

@@ -106,6 +106,7 @@ impl Walk {
             } else {
                 Ok(Some(Found::Unsupported(Unsupported::Special)))
             };
+
             match found {
                 Ok(Some(found)) => return Ok(Some((path, found))),
                 Ok(None) => {}
@@ -128,6 +129,7 @@ impl Walk {
         if stays_inside(path.strip_prefix(followed).unwrap_or(path), &target) {
             return Ok(Some(Found::Link(target)));
         }
+
         let unsupported = |reason| Ok(Some(Found::Unsupported(reason)));
         let target = match location.canonicalize() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -135,6 +137,7 @@ impl Walk {
             }
             target => target?,
         };
+
         if !(self.may_follow)(&target) {
             return unsupported(Unsupported::Escaping);
         }
@@ -145,6 +148,7 @@ impl Walk {
         if !metadata.is_dir() {
             return unsupported(Unsupported::Special);
         }
+
         let parent = location.parent().unwrap_or(&self.root).canonicalize()?;
         if parent.starts_with(&target)
             || open.iter().any(|dir| dir.target.as_ref() == Some(&target))
@@ -176,6 +180,7 @@ impl Walk {
                 return Err(ErrorKind::FileTooLarge.into());
             }
         }
+
         if entries.is_empty() {
             return Ok(Some(Found::EmptyDir));
         }

@@ -214,6 +214,7 @@ impl<'a> TreeWriter<'a> {
                 Err(changed_while_stored(path))
             };
         }
+
         let start = self.open_pack.len();
         self.open_pack.reserve(size as usize);
         let read = file.take(size).read_to_end(&mut self.open_pack);
@@ -275,12 +276,14 @@ impl<'a> TreeWriter<'a> {
             else {
                 continue;
             };
+
             let is_small = *size <= PACKED_FILE_BYTES_MAX;
             let is_needed = if is_small {
                 !self.slots.contains_key(hash)
             } else {
                 missing.remove(hash)
             };
+
             if is_needed {
                 let file = reopen(path).map_err(|error| Error::storage("read", path, &error))?;
                 if !is_small {
@@ -290,6 +293,7 @@ impl<'a> TreeWriter<'a> {
                 }
             }
         }
+
         self.close_pack()?;
         for entry in &mut entries {
             if let EntryKind::File(content) = &mut entry.kind
@@ -319,6 +323,7 @@ impl<'a> TreeWriter<'a> {
                 members.push((slot.offset, content.size));
             }
         }
+
         let mut needed = HashSet::new();
         for (PackState { pack, .. }, mut members) in self.packs.iter().zip(used) {
             members.sort_unstable();
@@ -328,12 +333,14 @@ impl<'a> TreeWriter<'a> {
                 needed.insert(pack.blob);
             }
         }
+
         let assumed: Vec<Digest> = needed.iter().chain(&self.assumed).copied().collect();
         let missing = if assumed.is_empty() {
             Vec::new()
         } else {
             self.sink.missing(&assumed)?
         };
+
         let missing = HashSet::from_iter(missing);
         let is_lost = |PackState { pack, is_earlier }: &PackState| {
             *is_earlier && (!needed.contains(&pack.blob) || missing.contains(&pack.blob))

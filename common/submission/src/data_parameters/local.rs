@@ -82,6 +82,7 @@ impl LocalInput {
                 "pass a {expected}, or declare the parameter with `type: {kind}`"
             ))
         };
+
         let listing = match kind {
             _ if !metadata.is_dir() && !metadata.is_file() => {
                 return Err(Unsupported::Special.error(Path::new(&given)));
@@ -91,6 +92,7 @@ impl LocalInput {
             _ if metadata.is_dir() => return Err(wrong_type("directory", "file", "dir")),
             _ => None,
         };
+
         let memo = memo_dir()
             .map(|dir| HashMemo::new(&dir, &path))
             .unwrap_or_default();
@@ -131,6 +133,7 @@ impl LocalInput {
                 .map(|()| (hash, size))?,
             None => sink.put_file(file, &self.path)?,
         };
+
         let is_executable = is_executable(&metadata);
         let content = FileContent {
             hash,
@@ -160,6 +163,7 @@ impl LocalInput {
         for content in known.packed() {
             writer.reuse(&content);
         }
+
         let mut stamps = Vec::with_capacity(files.len());
         for ListedFile {
             path,
@@ -172,20 +176,24 @@ impl LocalInput {
                 stamps.push(stamp);
                 continue;
             }
+
             let location = self.path.join(&path);
             let (file, _, stamp) = open(&location).map_err(read_error(&location))?;
             let hash = writer.add_file(path.into(), file)?;
+
             // After an interruption, small files are read again, and so form the same packs.
             if stamp.size > PACKED_FILE_BYTES_MAX {
                 self.memo.append(stamp, hash);
             }
             stamps.push(stamp);
         }
+
         drop(known);
         others
             .into_iter()
             .try_for_each(|entry| writer.add_entry(entry))?;
         let stored = writer.finish(&mut |path| regular_file::open(&self.path.join(path)))?;
+
         // The packs may never arrive, but the next writer asks for each one before it reuses it.
         self.memo.replace(
             stamps
@@ -201,6 +209,7 @@ impl Listing {
         let mut walk = Walk::new(root);
         walk.excluded = &[STATE_DIR, ".git"];
         walk.may_follow = Box::new(|_| true);
+
         // `DAGMAR_DIR` may have given it another name.
         let state = project.state().canonicalize().ok();
         let state = state
@@ -220,6 +229,7 @@ impl Listing {
             }
             listing.add(&root.join(&path), path.into(), found)?;
         }
+
         // Stamps are matched with the files of the stored tree by their position.
         listing.files.sort_unstable_by(|a, b| a.path.cmp(&b.path));
         Ok(listing)
@@ -234,6 +244,7 @@ impl Listing {
                 _ => Error::storage("read", location, &error),
             })
         };
+
         match found {
             Found::File => {
                 let metadata = metadata()?;
@@ -354,6 +365,7 @@ mod tests {
             (Path::new("weights.bin"), 7)
         );
         assert_eq!((files.len(), others.len()), (1, 1));
+
         for target in ["gone", "../gone", "..", "broken"] {
             symlink(target, root.join("broken")).unwrap();
             assert!(list(&root).is_err(), "{target}");
@@ -369,6 +381,7 @@ mod tests {
         fs::create_dir(&root).unwrap();
         let size = PACKED_FILE_BYTES_MAX as usize + 1;
         fs::write(root.join("large"), vec![1; size]).unwrap();
+
         // A hash that reading the file would not give.
         let other = vec![2; size];
         let memo = HashMemo::new(&memos, &root);

@@ -71,6 +71,7 @@ impl SubmissionBuilder<'_> {
             self.record_paths(name, markers, &mut pipeline.context.data_paths);
             listed.push((name, markers, inputs, value));
         }
+
         for (name, markers, inputs, value) in listed {
             let references = self
                 .store(name, markers, inputs, mode)
@@ -144,6 +145,7 @@ impl SubmissionBuilder<'_> {
                     Input::BucketFile(content) => (DataRef::File { name, content }, None),
                     Input::BucketDir(tree) => with_listing(name, tree.store_listing(sink)?),
                 };
+
                 listings.extend(listing.filter(|_| mode == DataMode::Listings));
                 references.push(match marker {
                     Marker::Path { .. } => reference,
@@ -156,6 +158,7 @@ impl SubmissionBuilder<'_> {
             }
             Ok(())
         };
+
         match mode {
             DataMode::Upload => self.service.upload(&on_progress, &mut write)?,
             DataMode::DryRun | DataMode::Listings => write(&mut HashOnly(&on_progress))?,

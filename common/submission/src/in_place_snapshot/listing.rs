@@ -122,6 +122,7 @@ impl<'a> Listing<'a> {
         if !is_root && GENERATED_MARKERS.into_iter().any(has) {
             return Ok(());
         }
+
         // A nested repository has only its own rules.
         let outer_rules = (!is_root && has(".git")).then(|| std::mem::take(&mut scope.rules));
         let depth = scope.rules.len();
@@ -130,10 +131,12 @@ impl<'a> Listing<'a> {
                 .rules
                 .push(IgnoreFile::new(&location, &location.join(IGNORE_FILE)));
         }
+
         for (name, kind) in entries {
             let path = directory.join(&name);
             let location = location.join(&name);
             let is_tracked = scope.checkout.is_some_and(|it| it.tracked.contains(&path));
+
             // A tracked directory is a submodule.
             if is_tracked && !kind.is_dir()
                 || scope.skips(&name, kind)
@@ -142,12 +145,14 @@ impl<'a> Listing<'a> {
             {
                 continue;
             }
+
             if kind.is_dir() {
                 self.walk(&path, scope)?;
             } else {
                 self.add(path, fs::symlink_metadata(location))?;
             }
         }
+
         scope.rules.truncate(depth);
         if let Some(rules) = outer_rules {
             scope.rules = rules;
@@ -163,6 +168,7 @@ impl<'a> Listing<'a> {
                 return Ok(Vec::new());
             }
         };
+
         let mut found = Vec::new();
         for entry in entries {
             self.remaining_entries = self

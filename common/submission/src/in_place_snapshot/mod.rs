@@ -64,6 +64,7 @@ pub fn record(
     } else {
         take(service, project, &graph, context, limits, &mut gaps)
     };
+
     let (snapshot, identity) = recorded.unwrap_or_else(|| {
         let mut identity = git::head(root);
         identity.add_doubt("the project was not recorded");
@@ -72,6 +73,7 @@ pub fn record(
     if let Some(warning) = gaps.warning() {
         notices.warn(warning);
     }
+
     context.in_place_snapshot = snapshot;
     context.snapshot_time = Some(started_at);
     context.snapshot_gaps = gaps.all;
@@ -107,6 +109,7 @@ fn take(
             && path != Path::new(&context.pipeline_file)
             && secrets.occur_in(&root.join(path), limits.file_bytes)
     };
+
     let mut written = None;
     // From here until the run has started, `rm` and garbage collection wait.
     let uploaded = service.upload(&|_| {}, &mut |sink| {
@@ -125,6 +128,7 @@ fn take(
         gaps.add_unexpected(format!("all files ({})", error.message));
         return None;
     }
+
     let (stored, skipped) = written?;
     skipped.report(gaps);
     let mut identity = lookup.finish(STATUS_TIMEOUT);
@@ -154,6 +158,7 @@ fn list(
             format!("the project is larger than {size}, the limit of {SIZE_VARIABLE}")
         }
     };
+
     let mut listing = Listing::new(root, exclusions, limits);
     let tracked = checkout.map_or(Ok(()), |checkout| listing.add_tracked(checkout));
     let has_tracked = tracked.is_ok() && !listing.files.is_empty();
@@ -164,6 +169,7 @@ fn list(
         }
         gaps.add_unexpected(format!("all untracked files ({})", describe(exceeded)));
     }
+
     let Listing {
         mut files,
         mut unreadable,
@@ -173,12 +179,14 @@ fn list(
     if let Some(names) = list_paths(&unreadable) {
         gaps.add_unexpected(format!("{names} (unreadable)"));
     }
+
     if let Some(names) = list_paths(remove_unhashable(&mut files, limits)) {
         let size = format_bytes(limits.hashed_bytes);
         gaps.add_unexpected(format!(
             "{names} (large files exceed {size}, the limit of {HASHED_SIZE_VARIABLE})"
         ));
     }
+
     files.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
     // The index still lists the files of a directory that has become a link.
     files.dedup_by(|(path, _), (previous, _)| path.starts_with(previous));
@@ -275,6 +283,7 @@ impl SnapshotWriter<'_> {
             has_written: false,
         };
         let known = self.memo.load();
+
         // A remembered file may change or vanish just when it has to be stored again. Without the
         // memo, each file is opened only once.
         let written = self.write_with(&mut sink, &known);
@@ -286,6 +295,7 @@ impl SnapshotWriter<'_> {
                 Some((stamp, stored.tree.get(path)?.content()?))
             })
         };
+
         if sink.has_written || remembered().any(|(stamp, _)| known.hash(stamp).is_none()) {
             self.memo.replace(remembered());
         }
@@ -316,6 +326,7 @@ impl SnapshotWriter<'_> {
                             && (self.has_secret)(&path)
                 }
             };
+
             if is_credential {
                 skipped.credentials.push(path);
                 continue;

@@ -23,6 +23,7 @@ impl SecretValues {
                 secrets.push(secret);
             }
         }
+
         let values = secrets
             .into_iter()
             .filter_map(|(source, name)| look_up(root, source, name));

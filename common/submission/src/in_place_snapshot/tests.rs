@@ -61,6 +61,7 @@ impl Fixture {
         ) else {
             return (None, gaps);
         };
+
         let memo = HashMemo::new(&self.project.state().join(MEMO_DIR), root);
         // All files count as settled.
         let listed_at = SystemTime::now() + Duration::from_secs(60);
@@ -102,6 +103,7 @@ fn outside_git_hidden_files_are_recorded_but_no_credentials_and_no_environments(
             ".config/tool.toml .gitignore .python-version a.py inside"
         );
     }
+
     let gaps = fixture.snapshot().1;
     let expected = [
         ".config/gh/hosts.yml, .env, key (credentials)",

@@ -85,6 +85,7 @@ impl Failures {
                 .condition(section, node)
                 .is_some_and(|condition| condition.finalizer.is_some())
         };
+
         let is_cleanup = is_finalizer(step);
         let precedes = |node: NodeNo| {
             if is_cleanup {
@@ -96,6 +97,7 @@ impl Failures {
                     .any(|edge| edge == (EdgeKind::OnFailure, step))
             }
         };
+
         let names: Vec<&str> = nodes
             .nodes()
             .filter(|node| precedes(*node))
@@ -107,10 +109,12 @@ impl Failures {
                 .next()
                 .map(str::to_owned)
         };
+
         let reported = self
             .reported
             .iter()
             .filter(|(path, _)| name_of(path).is_some_and(|name| names.contains(&name.as_str())));
+
         // They are stored in the run context, whose size is limited.
         let mut budget = LARGE_VALUE_BYTES;
         let reported = reported
@@ -124,12 +128,14 @@ impl Failures {
         if !is_cleanup && reported.is_empty() {
             return None;
         }
+
         let state = match self.status {
             RunStatus::Cancelled => "cancelled",
             RunStatus::Failed if !reported.is_empty() => "failed",
             _ if !is_cleanup => "failed",
             _ => "succeeded",
         };
+
         Some(PrecedingSteps {
             state: state.to_owned(),
             failures_json: PrecedingResults::failures_json(&reported),

@@ -55,6 +55,7 @@ impl SubmissionBuilder<'_> {
         } else {
             None
         };
+
         let run = latest.map_or_else(|| self.service.resolve(reference), Ok)?;
         let run_log = self.service.run_log(&run)?;
         source.scheduled_time = run_log.record.context.scheduled_time;
@@ -68,6 +69,7 @@ impl SubmissionBuilder<'_> {
                 .iter()
                 .any(|(name, _)| parameter::variable(name) == variable)
         };
+
         source
             .environment
             .retain(|(variable, _)| !is_recorded(variable));
@@ -92,6 +94,7 @@ impl SubmissionBuilder<'_> {
                 run.pipeline == file || recorded().is_ok_and(|it| it.pipeline_file == file)
             });
         }
+
         if is_of_file.values().any(|is_match| *is_match) {
             runs.retain(|run| is_of_file[&run.pipeline]);
         }
@@ -128,6 +131,7 @@ impl SubmissionBuilder<'_> {
         if self.options.is_interactive {
             step.make_interactive();
         }
+
         match (from, self.service.local_worker()) {
             // Without artifacts of an earlier run, the step uses the files that are there.
             (None, _) => step.task().catalog.is_optional = true,
@@ -143,6 +147,7 @@ impl SubmissionBuilder<'_> {
             }
             (Some(_), _) => {}
         }
+
         let context = RunContext {
             preceding_steps: step.preceding_steps,
             // A retry must not compile the whole pipeline in place of this step.
@@ -195,6 +200,7 @@ impl StepInputs {
                 Ok::<(), Error>(())
             })?;
         }
+
         let run = &record.run_id;
         let step = found.ok_or_else(|| no_such_step(run, path))?;
         let chosen = match attempt {
@@ -213,6 +219,7 @@ impl StepInputs {
                 )
             })?,
         };
+
         let context = &record.context;
         let snapshot = step.code_snapshot(context, attempt);
         let recorded = under_scope_names(&graph, path, &chosen.parameters);
@@ -271,6 +278,7 @@ impl SingleStep {
                     .filter(|(name, _)| !inputs.overrides.contains(name)),
             );
         }
+
         parameters.extend(inputs.artifacts);
         let (section, node) = location.node;
         let mut root = SectionBuilder::default();
@@ -284,6 +292,7 @@ impl SingleStep {
             // One call has nothing to share a process with, and a debugger needs its own.
             function.is_resident = false;
         }
+
         let graph = Graph {
             name: pipeline.name.clone(),
             description: pipeline.description.clone(),
@@ -340,6 +349,7 @@ impl SingleStep {
         if missing.is_empty() {
             return Ok(());
         }
+
         let step = self.graph.root().name(NodeNo(0));
         let mut error = Error::new(Code::Usage, format!("{step} needs values from other steps"));
         for (name, source) in &missing {
@@ -350,6 +360,7 @@ impl SingleStep {
             } else {
                 format!("`{name}`")
             };
+
             error = error.with_detail(match producer {
                 Some((path, _)) => {
                     format!("{name} comes from the step {}", format_step_path(&path))
@@ -357,6 +368,7 @@ impl SingleStep {
                 None => format!("{name} comes from `{source}`"),
             });
         }
+
         let error = match from {
             Some(run) => error.with_detail(format!("the step had other inputs in {run}")),
             None => error.with_help("add --from RUN to use the inputs that it had in that run"),
@@ -469,6 +481,7 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
     if let Some(body) = frame_body(graph, &path) {
         return Err(not_a_task(graph, step, &path, body));
     }
+
     let mut section = SectionNo(0);
     let mut parts = path.split('.');
     let mut frames = Vec::new();
@@ -503,6 +516,7 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
             _ => break,
         }
     }
+
     let root = graph.root();
     let names: Vec<&str> = root
         .nodes()

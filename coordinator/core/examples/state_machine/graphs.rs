@@ -40,6 +40,7 @@ pub fn layers(depth: u32, width: u32, parents: u32) -> Graph {
     for number in 0..depth * width {
         section.node(&format!("t{number}"), NodeKind::Task(TaskNo(0)), true);
     }
+
     for layer in 1..depth {
         for column in 0..width {
             for parent in 0..parents {

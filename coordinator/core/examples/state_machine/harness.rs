@@ -114,6 +114,7 @@ impl Bench {
                 bytes,
             }]);
         }
+
         while self.state.has_agenda() {
             self.apply(vec![Command::Continue]);
         }

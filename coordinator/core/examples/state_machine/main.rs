@@ -27,6 +27,7 @@ fn main() {
     if is_selected("wide") {
         report("wide, 1,000,000 no-ops", &wide(1_000_000), "[]");
     }
+
     if is_selected("layers") {
         report(
             "100 layers of 1,000, 3 parents each",
@@ -34,6 +35,7 @@ fn main() {
             "[]",
         );
     }
+
     if is_selected("million") {
         report(
             "1,000 layers of 1,000, 3 parents each",
@@ -41,6 +43,7 @@ fn main() {
             "[]",
         );
     }
+
     if is_selected("chain") {
         report("chain of 100,000", &layers(100_000, 1, 1), "[]");
     }
@@ -52,6 +55,7 @@ fn main() {
             &format!("[{}]", items.join(", ")),
         );
     }
+
     if is_selected("workers") {
         workers::compare();
     }
@@ -94,6 +98,7 @@ fn report(name: &str, graph: &Graph, items: &str) {
         rate(done),
         rate(stats.outcomes)
     );
+
     // CPU time is immune to load on the machine, but includes building the batches.
     println!(
         "  {:.0} nodes/s of CPU time",
@@ -143,11 +148,13 @@ fn run_to_end(bench: &mut Bench, running: &mut Vec<Fence>, baseline_kib: u64) ->
                 outcomes: running.drain(..).map(|fence| outcome(fence, 1)).collect(),
             }
         };
+
         bench.apply(vec![command]);
         running.extend(bench.starts());
         if stats.entries.is_multiple_of(64) {
             stats.peak_kib = stats.peak_kib.max(resident_kib());
         }
+
         if stats.entries.is_multiple_of(997) {
             let started_at = Instant::now();
             drop(bench.state.freeze());

@@ -58,6 +58,7 @@ fn cpu_per_trial(workers: u32) -> f64 {
         if bench.applied.effects.iter().any(is_end) {
             break;
         }
+
         let commands = outcome_commands(&mut running, &mut ended);
         let cpu_before = cpu_time();
         bench.apply(commands);
@@ -65,6 +66,7 @@ fn cpu_per_trial(workers: u32) -> f64 {
         cpu_total += cpu_time().saturating_sub(cpu_before);
         entries += 1;
     }
+
     let micros_per_trial = cpu_total.as_secs_f64() * 1e6 / ended as f64;
     println!(
         "  {workers} workers: {ended} trials, {micros_per_trial:.2} µs each, {entries} entries, longest {:.1?}",
@@ -83,6 +85,7 @@ fn outcome_commands(running: &mut VecDeque<(WorkerNo, Fence)>, ended: &mut u64) 
             .push(outcome(fence, TRIAL_US));
         *ended += 1;
     }
+
     let command = |(worker, outcomes): (WorkerNo, _)| {
         let worker = WorkerId(u128::from(worker.0) + 1);
         Command::Outcomes { worker, outcomes }

@@ -33,6 +33,7 @@ impl State {
         let Some(ticket) = deployment.ticket else {
             return Ok(());
         };
+
         let pipeline = self.deployments[namespace].get(&deployment.pipeline);
         let is_due = pipeline.is_some_and(|pipeline| {
             pipeline.current == deployment.version
@@ -83,6 +84,7 @@ impl State {
                 (summary.status, summary.submitted)
             }
         };
+
         let is_restored = self.cluster != ClusterId::default();
         let dropped = self.deployments[namespace].change(&deployment.pipeline, |pipeline, _| {
             match context
@@ -134,6 +136,7 @@ impl State {
                         self.ruleset.idempotency_keys as usize,
                     );
                 }
+
                 // The retry of an old run may number its partition by another period.
                 let version = pipeline.versions.get(&deployment.version);
                 let is_same_period =
@@ -195,11 +198,13 @@ impl State {
                     self.admit_within_quota(slot, entry);
                 }
             }
+
             let blocking = self.deployments[&namespace]
                 .get(&name)
                 .map(|it| self.runs_blocking_children(it));
             self.admit_counted(blocking.unwrap_or_default(), entry);
         }
+
         for all in self.deployments.values_mut() {
             all.rows.unsettled.clear();
         }
@@ -228,6 +233,7 @@ impl State {
         let Some(name) = context.deployment.as_ref().map(|it| &it.pipeline) else {
             return;
         };
+
         let released = self.deployments[&run.namespace].change(name, |pipeline, _| {
             let admitted = pipeline.release(run.number, run.status)?;
             pipeline.record(&admitted, pipeline_run(run));
@@ -245,6 +251,7 @@ impl State {
         if run.status != RunStatus::Succeeded || admitted.is_mocked {
             return;
         }
+
         let first_start = context.first_submit_time.filter(|_| run.generation > 0);
         let time = context
             .scheduled_time

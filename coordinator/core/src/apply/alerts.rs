@@ -80,6 +80,7 @@ impl State {
                 subject,
             );
         }
+
         let Some(limit) = pipeline.settings.deadline else {
             return;
         };
@@ -103,6 +104,7 @@ impl State {
         let context = &run.context.fields;
         let deployment = context.deployment.as_ref();
         let scheduled = own_scheduled_time(context, run.generation);
+
         // A due run takes over the watch on its scheduled time, unless that has ended already.
         let has_watch_ended = match (deployment.filter(|it| it.ticket.is_some()), scheduled) {
             (Some(deployment), Some(time)) => {
@@ -116,6 +118,7 @@ impl State {
             }
             _ => false,
         };
+
         let Some(deadline) = run.deadline() else {
             return;
         };
@@ -137,6 +140,7 @@ impl State {
             RunStatus::Succeeded => &[AlertEvent::Success],
             RunStatus::Cancelled | RunStatus::Running => &[],
         };
+
         let recipients = run.recipients(events, self.ruleset.alerts_operator);
         if recipients.is_empty() {
             return;
@@ -148,6 +152,7 @@ impl State {
             }
             None => StepFailures::default(),
         };
+
         let subject = AlertSubject::Ended {
             summary: Box::new(run.final_summary()),
             failures,
@@ -162,6 +167,7 @@ impl State {
         let Some(deployment) = run.alert_settings().and(context.deployment.as_ref()) else {
             return false;
         };
+
         let key = context
             .partition
             .as_ref()
@@ -187,6 +193,7 @@ impl State {
         let Some(question) = run.approval_message(node) else {
             return;
         };
+
         let recipients = run.recipients(&[AlertEvent::Approval], self.ruleset.alerts_operator);
         let step = truncated(&run.path(node));
         let question = truncated(&question);
@@ -208,6 +215,7 @@ impl State {
         let Some(deadline) = run.graph.graph.settings.deadline.filter(|_| !is_held) else {
             return;
         };
+
         let subject = AlertSubject::Late {
             run: run.id.clone(),
             deadline,
@@ -233,6 +241,7 @@ impl State {
         else {
             return;
         };
+
         let Some((partition, waits_for)) = pipeline.obstacle(scheduled) else {
             return;
         };
@@ -349,6 +358,7 @@ impl RunRow {
         let mut recipients = settings
             .map(|it| named_recipients(it, events))
             .unwrap_or_default();
+
         // Also for a reproduction: any submitter can declare a run to be one.
         if includes_operator {
             recipients.insert(Recipient::Operator, None);
@@ -418,6 +428,7 @@ impl DeployedPipeline {
             };
             return Some((due.partition, waits_for));
         }
+
         let mut newest_first = self.partitions.iter().rev();
         let (number, row) = newest_first.find(|(_, row)| row.met.scheduled_time == Some(time))?;
         let unmet = row

@@ -55,6 +55,7 @@ impl State {
         let Some(parent_slot) = self.runs.slot(RunNo(parent.run_number)) else {
             return;
         };
+
         let row = parent.row;
         let status = child.status;
         let awaited = self
@@ -112,6 +113,7 @@ impl State {
                 }
             }
         }
+
         for slot in waiting {
             self.turn(slot, entry, out).refresh_wait_times();
         }

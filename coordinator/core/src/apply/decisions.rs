@@ -45,6 +45,7 @@ impl State {
                 _ => Reply::Dropped,
             };
         };
+
         if matches!(decision, NodeDecision::True) {
             let binding = self.runs.get(slot).binding_units(row, &self.ruleset);
             if binding > self.ruleset.turn_units && *units > self.ruleset.entry_units {
@@ -54,6 +55,7 @@ impl State {
             }
             *units += binding;
         }
+
         // Another run may have taken a staged payload. With `True`, the node then asks again.
         let result = match decision {
             NodeDecision::Items(payload) => match self.take_payload(namespace, payload) {
@@ -69,6 +71,7 @@ impl State {
             },
             other => Ok(other),
         };
+
         let decision = result.unwrap_or_else(|reason| NodeDecision::Error(reason.into()));
         self.turn(slot, entry, out).apply_decision(row, decision);
         self.enqueue_run(slot);
@@ -130,6 +133,7 @@ impl State {
         })?;
         let mut turn = self.turn(slot, entry, out);
         turn.run.add_queues(&classes);
+
         // This includes the secrets that both copies of each task now mask.
         let generated = turn.run.graph.generated_bytes - generated_before;
         turn.charge(bytes + 2 * generated);

@@ -40,6 +40,7 @@ impl State {
             position.index,
             self.last_applied
         );
+
         self.last_applied = position.index;
         // 1. Drop the whole batch if a deposed leader proposed it.
         if position.term != batch.term {
@@ -47,6 +48,7 @@ impl State {
                 .extend(batch.commands.iter().map(|_| Reply::Dropped));
             return;
         }
+
         // 2. Advance log time; it never goes back.
         self.time = self.time.max(batch.at);
         let entry = EntryContext {
@@ -59,20 +61,24 @@ impl State {
         for requests in self.requests.values_mut() {
             requests.expire(entry.now, ttl, kept);
         }
+
         for staging in self.staging.values_mut() {
             staging.expire(entry.now, self.ruleset.staged_ttl);
         }
         self.lost_processes.expire(entry.now);
         self.runs.drop_archived();
+
         // 3. Apply the commands in order.
         let mut units = 0;
         for command in batch.commands {
             let reply = self.apply_command(entry, command, &mut units, out);
             out.replies.push(reply);
         }
+
         self.settle_pipelines(entry);
         // 4. Fire the timers that are due.
         self.fire_timers(entry, &mut units, out);
+
         // 5. Work on the agenda with the units that are left, but always with a quarter of all.
         let entry_units = self.ruleset.entry_units;
         let remaining = entry_units.saturating_sub(units).max(entry_units / 4);
@@ -82,6 +88,7 @@ impl State {
         self.raise_alerts(entry, out);
         self.settle_pipelines(entry);
         self.admit_up_to_quotas(entry);
+
         // 6. Schedule, once.
         self.schedule(entry, out);
     }
@@ -311,24 +318,28 @@ impl State {
         } else {
             units
         };
+
         // Without active runs, the checks get all units.
         let share = if self.run_queue.is_empty() {
             units
         } else {
             units / self.ruleset.staged_share
         };
+
         let mut remaining = units - share + self.validate_staged(share);
         while remaining > 0 {
             self.stop_oversized_runs(entry, out);
             let Some(&slot) = self.run_queue.front() else {
                 return;
             };
+
             // A single run needs no turns.
             let share = if self.run_queue.len() == 1 {
                 remaining
             } else {
                 remaining.min(self.ruleset.turn_units)
             };
+
             let mut turn = self.turn(slot, entry, out);
             turn.run_agenda(share);
             remaining = remaining.saturating_sub(turn.units.max(1));

@@ -31,6 +31,7 @@ impl State {
         if contents.runs().next().is_some() || contents.deployments().iter().next().is_some() {
             return Err(NamespaceRefusal::NotEmpty);
         }
+
         self.runs.archived.remove(namespace);
         self.runs.by_id.remove(namespace);
         self.runs.usage.remove(namespace);

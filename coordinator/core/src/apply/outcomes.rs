@@ -50,6 +50,7 @@ impl State {
             });
             return;
         };
+
         // It would show, and with its run delete, the output of another trial.
         outcome.log.take_if(|log| log.fence != fence);
         if lease.is_live {
@@ -61,6 +62,7 @@ impl State {
             self.scheduler.classes[lease.class as usize]
                 .add_sample(outcome.duration, &self.ruleset);
         }
+
         out.effects.push(Effect::Recorded { worker, fence });
         let memory_increase = match outcome.status {
             TrialStatus::Failed(ExitReason::OutOfMemory) => {
@@ -68,6 +70,7 @@ impl State {
             }
             _ => None,
         };
+
         self.record_outputs(worker, &outcome.outputs);
         self.runs
             .get_mut(lease.slot)
@@ -105,6 +108,7 @@ impl State {
         if memory <= requested {
             return None;
         }
+
         let class = self
             .scheduler
             .intern_with_memory(lease.class, memory, entry.now);

@@ -32,6 +32,7 @@ impl State {
             let reply = state.change_pipeline(entry, namespace, name, change);
             reply.unwrap_or_else(|refusal| Reply::Refused(Refusal::Pipeline(refusal)))
         };
+
         match request {
             Some(request) => self.deduplicated(
                 entry,
@@ -143,6 +144,7 @@ impl State {
                 ..Default::default()
             })
         };
+
         self.deployments[namespace]
             .rows
             .pipelines
@@ -185,6 +187,7 @@ impl State {
                 pipeline.next_time = next_time;
                 pipeline.handled_until = entry.wall;
             }
+
             if settings
                 .period()
                 .is_some_and(|period| Some(period) != pipeline.period)
@@ -192,6 +195,7 @@ impl State {
                 pipeline.period = settings.period();
                 pipeline.partitions.clear();
             }
+
             let is_upstream = |name: &String| settings.triggers.success.contains(name);
             pipeline.successes.retain(|name, _| is_upstream(name));
             pipeline
@@ -258,6 +262,7 @@ impl State {
         if period.is_none() || period != pipeline.settings.period() {
             return Err(PipelineRefusal::ConcurrentChange);
         }
+
         self.deployments[namespace].rows.last_backfill += 1;
         let id = self.deployments[namespace].rows.last_backfill;
         self.deployments[namespace].change(name, |pipeline, _| {
@@ -282,6 +287,7 @@ impl State {
         if old.has_ended() && old != state {
             return Err(PipelineRefusal::BackfillEnded(id));
         }
+
         let stopped = self.deployments[namespace].change(name, |pipeline, _| {
             pipeline
                 .backfills
@@ -324,17 +330,20 @@ impl Deployments {
         if old.map(|pipeline| pipeline.current) != new.replaces {
             return Err(PipelineRefusal::ConcurrentChange);
         }
+
         if let NewVersion::RolledBack(number) = new.version
             && old.is_none_or(|pipeline| !pipeline.versions.contains_key(&number))
         {
             return Err(PipelineRefusal::NoSuchVersion(number));
         }
+
         if let Some(cycle) = self.find_cycle(name, &settings.triggers.success, &new.children) {
             return Err(PipelineRefusal::Cycle(cycle));
         }
         if old.is_some_and(|old| old.settings.period() != settings.period() && old.is_busy()) {
             return Err(PipelineRefusal::PeriodInUse);
         }
+
         let differs = |other: &str| {
             let period = self.get(other).and_then(|other| other.settings.period());
             period.zip(settings.period()).is_some_and(|(a, b)| a != b)

@@ -59,6 +59,7 @@ impl State {
             0,
             "a restore has ended all leases"
         );
+
         let expired = self.leases.iter().filter(|(_, lease)| lease.slot == slot);
         for fence in expired.map(|(fence, _)| fence).collect::<Vec<_>>() {
             self.leases.remove(fence);
@@ -75,6 +76,7 @@ impl State {
                 self.timers.remove(index);
             }
         }
+
         self.runs.set_quota_status(slot, RunQuotaStatus::Uncounted);
         self.release_from_pipeline(slot);
         self.run_queue.retain(|other| *other != slot);

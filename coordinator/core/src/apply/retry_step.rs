@@ -36,6 +36,7 @@ impl State {
                 Ok(slot) => slot,
                 Err(refusal) => return Reply::Refused(refusal),
             };
+
             // An end can be undone only once all its consequences are applied.
             if !state.runs.get(slot).agenda.is_empty() {
                 return Reply::RetryLater;
@@ -49,6 +50,7 @@ impl State {
                     });
                 }
             };
+
             state.runs.get_mut(slot).retried_by.extend(by.clone());
             let records = plan.into_records();
             *units += records.len() as u32;
@@ -80,6 +82,7 @@ impl State {
         for entry in entries.iter() {
             planner.push(entry);
         }
+
         let mut plan = planner.finish().map_err(|reason| match reason {
             RetryError::CannotMark(error) => error.to_string(),
             RetryError::NoSuchStep { .. } => "step not found in this run".to_owned(),

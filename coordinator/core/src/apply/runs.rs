@@ -136,6 +136,7 @@ impl State {
                 self.runs.archive(slot);
             }
         }
+
         self.runs
             .forget_archived(namespace, self.ruleset.archived_summaries);
         Reply::Created(self.runs.archived[namespace].position.0)

@@ -98,6 +98,7 @@ impl State {
                 Reply::Refused(Refusal::RequestReused)
             };
         }
+
         let reply = operation(self);
         // Such a request is repeated under the same id once the obstacle is gone.
         let is_temporary = matches!(
@@ -127,6 +128,7 @@ impl State {
         if submit.history.position < self.runs.archived[namespace].forgotten {
             return Err(Refusal::StaleHistory);
         }
+
         self.check_ticket(namespace, &submit, &context.fields)?;
         let parent = self.find_parent(namespace, &context.fields, generation)?;
         let id = self.free_run_id(namespace, &submit, generation)?;
@@ -138,11 +140,13 @@ impl State {
         if let Some((_, steps)) = &imported {
             self.require_staged(namespace, steps, StagedPart::Steps)?;
         }
+
         let threshold = if parent.is_some() {
             Threshold::RefuseAll
         } else {
             Threshold::RefuseRuns
         };
+
         let bytes = self.take_payload(namespace, submit.parameters)?;
         let parameters =
             stored::decode_parameters(&bytes).map_err(|error| Refusal::InvalidParameters {
@@ -175,6 +179,7 @@ impl State {
         run.first_index = entry.index;
         run.generation = generation;
         run.imported = steps.map(Arc::new);
+
         // Attempts of earlier generations have lower fences.
         self.leases.raise_epoch_to(generation);
         let slot = self.runs.add(run);
@@ -206,11 +211,13 @@ impl State {
             let reason = format!("a run id must be at most {bytes_max} bytes");
             return Err(Refusal::InvalidParameters { reason });
         }
+
         let is_free = match self.runs.by_id[namespace].get(requested) {
             None => generation > 0 || submit.history.run.is_none(),
             Some(RunLocation::Archived(_)) => generation > 0,
             Some(RunLocation::Live(_)) => false,
         };
+
         if is_free {
             return Ok(requested.clone());
         }
@@ -219,6 +226,7 @@ impl State {
                 run: requested.clone(),
             });
         }
+
         let first = submit.history.last_suffix.max(1).saturating_add(1);
         let end = first.saturating_add(self.ruleset.run_id_suffixes.into());
         // No run in the state has the new run's number, unless somebody chose that id.
@@ -250,6 +258,7 @@ impl State {
                 .and_then(std::sync::Weak::upgrade);
             graph.filter(|graph| !graph.is_extended())
         };
+
         let decoded = match payload {
             // Bytes identical to those of a graph in memory need no second validation.
             Payload::Inline(bytes) => {
@@ -263,6 +272,7 @@ impl State {
                 .take_graph(digest)
                 .ok_or(Refusal::NotStaged)?,
         };
+
         let decoded = decoded.map_err(|reason| Refusal::InvalidGraph { reason })?;
         self.check_room(namespace, decoded.footprint, threshold)?;
         Ok(shared(self, decoded.digest).unwrap_or_else(|| Arc::new(SharedGraph::new(decoded))))

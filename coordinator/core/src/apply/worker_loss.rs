@@ -34,6 +34,7 @@ impl State {
         let Some(since) = row.suspended_since(self.leader_epoch) else {
             return Reply::Dropped;
         };
+
         let has_elapsed = |lost_after: Span| since + lost_after <= entry.now;
         let mut expired = self.leases_with_charge(worker);
         expired.retain(|(fence, _)| has_elapsed(self.lost_after(worker, *fence)));
@@ -44,11 +45,13 @@ impl State {
         if is_early || !has_capacity {
             return Reply::Dropped;
         }
+
         *units += count;
         self.suspend(worker, entry);
         if loses_all {
             self.workers.get_mut(worker).readiness = Readiness::Lost;
         }
+
         let started: BTreeSet<_> = started.iter().collect();
         let unsent: BTreeSet<_> = unsent.iter().collect();
         for (fence, is_charged) in expired {
@@ -58,6 +61,7 @@ impl State {
             let is_crash = started && !unsent;
             let unknown = is_charged && !unsent;
             let started = is_crash || unknown;
+
             // After `lost_after` every exclusive process has stopped by itself.
             let loss = LeaseLoss {
                 started,
@@ -97,6 +101,7 @@ impl State {
         if is_older {
             return Reply::Dropped;
         }
+
         let charged = self.charged_leases(worker, &returned);
         for ReturnedLease {
             fence,
@@ -119,6 +124,7 @@ impl State {
                 };
                 self.expire_lease(entry, fence, expiry, out);
             }
+
             // Acknowledged in both cases, so that the worker stops repeating it.
             out.effects.push(Effect::Recorded { worker, fence });
         }
@@ -153,6 +159,7 @@ impl State {
         if let Some(row) = self.leases.get_mut(fence) {
             row.is_live = false;
         }
+
         if let LeaseExpiry::Lost(LeaseLoss {
             may_run_for: Some(wait),
             ..
@@ -166,6 +173,7 @@ impl State {
             self.scheduler
                 .keep_slot_until(lease.class, entry.now + wait);
         }
+
         self.prepare_isolation(entry, &lease, expiry);
         self.turn(lease.slot, entry, out)
             .on_lease_expired(fence, &lease, expiry);
@@ -186,6 +194,7 @@ impl State {
         {
             return;
         }
+
         let isolated = self.scheduler.intern_isolated(lease.class, entry.now);
         let index = run.queues.len() as u32;
         let queue = run
@@ -214,12 +223,14 @@ impl State {
         {
             return true;
         }
+
         let row = self.workers.get(worker);
         let has_capacity = row.leases < self.ruleset.worker_leases && row.last_lease < fence.0;
         let class = self
             .leases
             .get(fence)
             .map(|lease| &self.scheduler.classes[lease.class as usize]);
+
         // Another trial may have taken its slot in the pool, or the quota, by now.
         let has_slot = self
             .leases
@@ -230,6 +241,7 @@ impl State {
         });
         let has_cpus =
             row.first_prefetched == 0 && class.is_some_and(|class| class.free_slots(row) > 0);
+
         // A queued lease can wait only for CPUs, not for other resources.
         let may_queue = class.is_some_and(|class| class.placement.amounts.is_empty());
         if !has_capacity
@@ -239,6 +251,7 @@ impl State {
         {
             return false;
         }
+
         let Some(lease) = self.leases.get_mut(fence) else {
             return false;
         };

@@ -37,6 +37,7 @@ impl State {
                 };
             }
         }
+
         self.leader_epoch = LeaderEpoch {
             number: previous.number + 1,
             since: entry.now,
@@ -86,6 +87,7 @@ impl State {
         if hello.incarnation.is_superseded_by(row.incarnation) {
             return Reply::Dropped;
         }
+
         let is_newer = hello.incarnation.number > row.incarnation.number;
         let has_intact_records = hello.incarnation.has_records_of(row.incarnation);
         row.incarnation = hello.incarnation;
@@ -104,6 +106,7 @@ impl State {
                 .map_or(entry.now + Span(*time), |previous| previous)
                 .0;
         }
+
         row.resources = resources.into();
         row.lost_after = self.ruleset.lost_after_for(hello.lost_after);
         row.unhealthy_reason = hello.unhealthy_reason.map(Arc::from);
@@ -142,6 +145,7 @@ impl State {
             }
             out.effects.push(Effect::Stale { worker });
         }
+
         if let Some(session) = hello.local_session {
             self.make_worker_ready(worker, session);
         }
@@ -199,6 +203,7 @@ impl State {
         if is_obsolete || row.incarnation != incarnation {
             return Reply::Dropped;
         }
+
         for fence in reacquire.iter().copied() {
             if !self.reacquire_lease(entry, worker, fence, out) {
                 out.effects.push(Effect::Kill { worker, fence });
@@ -355,6 +360,7 @@ impl State {
             };
             self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
         }
+
         let row = self.workers.get_mut(worker);
         row.readiness = Readiness::Removed;
         self.workers.capacity -= u64::from(std::mem::take(&mut row.cpu_millis));

@@ -118,6 +118,7 @@ impl Backfill {
             }
             self.skipped += 1;
         }
+
         if self.open == 0 {
             self.state = BackfillState::Finished;
         }

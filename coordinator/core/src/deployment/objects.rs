@@ -129,6 +129,7 @@ impl<'a> ObjectPattern<'a> {
             }
             None => (url, None),
         };
+
         Ok(Some(ObjectPattern {
             url,
             directory,
@@ -152,11 +153,13 @@ impl<'a> ObjectPattern<'a> {
             )?),
             (calendar, _) => calendar.as_ref().map(|it| it.last_complete(id.modified())),
         };
+
         let separator = if self.directory.ends_with('/') {
             ""
         } else {
             "/"
         };
+
         Some(NewObject {
             id,
             url: format!("{}{separator}{path}", self.directory),
@@ -245,6 +248,7 @@ impl DeployedPipeline {
         let Some(mut watch) = self.objects.take_if(|_| is_current) else {
             return false;
         };
+
         let mut is_complete = true;
         for NewObject { id, url, partition } in batch.objects {
             if !watch.is_new(id) || url.is_empty() {
@@ -258,6 +262,7 @@ impl DeployedPipeline {
             watch.seen.insert(id);
             self.on_event(TriggerEvent::Object(url), partition, last_ticket);
         }
+
         if is_complete {
             watch.forget_before(batch.since);
         }
@@ -377,6 +382,7 @@ mod tests {
             .collect();
         let changes = poll(&pipeline, &listing, day(200));
         assert_eq!(apply(&mut pipeline, &changes[..1]).len(), BATCH_OBJECTS_MAX);
+
         let changes = poll(&pipeline, &listing, day(200));
         assert_eq!(
             apply(&mut pipeline, &changes).len(),

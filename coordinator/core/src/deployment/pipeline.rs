@@ -347,6 +347,7 @@ impl DeployedPipeline {
         } else {
             self.free_slots()
         };
+
         let is_running = |id| self.backfills[&id].state == BackfillState::Running;
         let triggered = self.due.iter().filter(|due| due.backfill.is_none());
         let backfilled = self
@@ -424,6 +425,7 @@ impl DeployedPipeline {
                 .get(&number)
                 .and_then(|row| row.latest.as_ref())
         };
+
         for backfill in self.backfills.values_mut() {
             while (room > 0 || backfill.open == 0)
                 && let Some(partition) = backfill.open_next(latest)
@@ -439,6 +441,7 @@ impl DeployedPipeline {
                 });
             }
         }
+
         let is_closed = |it: &Backfill| it.state.has_ended() && it.open == 0;
         let mut excess = self.backfills.values().filter(|it| is_closed(it)).count();
         self.backfills.retain(|_, backfill| {
@@ -503,12 +506,14 @@ impl DeployedPipeline {
         let Some(number) = admitted.partition.filter(|_| !admitted.is_mocked) else {
             return;
         };
+
         let is_complete = run.status == RunStatus::Succeeded && admitted.sees_whole_partition;
         let row = self.partitions.entry(number).or_default();
         if is_complete {
             row.is_triggered = true;
             row.met = MetConditions::default();
         }
+
         // A queued run that was cancelled must not hide the result of the one before it.
         let is_cancelled = row
             .latest
@@ -517,6 +522,7 @@ impl DeployedPipeline {
         if replaces(&row.latest) || is_cancelled {
             row.latest = Some(run.clone());
         }
+
         let unwanted: Vec<u64> = (self.backfills.values())
             .filter(|backfill| !backfill.plan.filter.selects(Some(&run)))
             .map(|backfill| backfill.id)

@@ -94,6 +94,7 @@ impl NamespaceView<'_> {
                     .collect(),
             })
         };
+
         std::collections::BTreeSet::from_iter(names)
             .into_iter()
             .filter_map(work)
@@ -114,6 +115,7 @@ impl NamespaceView<'_> {
                     .filter(|_| !steps.is_empty())?;
                 Some((run.id.clone(), steps.clone()))
             };
+
             let author =
                 |due: &DueRun| Some(pipeline.backfills.get(&due.backfill?)?.plan.author.clone());
             launches.extend(pipeline.startable().take(LAUNCHES_MAX).map(|due| Launch {
@@ -138,12 +140,14 @@ impl TriggerWork {
                 .as_ref()
                 .map(|calendar| calendar.last_complete(time))
         };
+
         let assign = |success: &UnassignedSuccess| {
             Some(PipelineChange::Assign {
                 success: success.id,
                 partition: partition(success.time)?,
             })
         };
+
         let mut changes: Vec<PipelineChange> = self.unassigned.iter().filter_map(assign).collect();
         if let (Some(schedule), Some(first)) = (self.settings.cluster_schedule()?, self.next_time) {
             let mut tick = if first <= self.handled_until.min(now) {
@@ -156,6 +160,7 @@ impl TriggerWork {
             }
             changes.push(PipelineChange::Tick(tick));
         }
+
         Ok(changes
             .into_iter()
             .map(|change| change.into_command(self.namespace.clone(), self.name.clone()))
@@ -171,6 +176,7 @@ impl TriggerWork {
         } else {
             now
         };
+
         let mut upcoming = schedule.times_after(first.minus(Span(1))).peekable();
         let due = std::iter::from_fn(|| upcoming.next_if(|time| *time <= until));
         let times = due.take(TIMES_MAX).map(|time| (time, None)).collect();
@@ -211,6 +217,7 @@ impl TriggerWork {
         } else {
             Vec::new()
         };
+
         ScheduleTick {
             version: self.version,
             previous_next_time: Some(first),
@@ -260,11 +267,13 @@ impl Launch {
             }
             (None, None) => {}
         }
+
         let schedule = graph.settings.cluster_schedule()?.zip(met.scheduled_time);
         if let Some(suffix) = suffix.or(schedule.map(|(schedule, time)| schedule.format_time(time)))
         {
             submission.run = RunId::new(&format!("{}-{suffix}", self.name));
         }
+
         submission.is_id_generated = true;
         let context = &mut submission.context;
         context

@@ -58,6 +58,7 @@ impl DeploymentIndex {
         if pipeline.run_count() > 0 {
             self.with_runs.insert(name.clone());
         }
+
         self.due += pipeline.due_count();
         self.queued += pipeline.queued.len();
         let upstream = pipeline.settings.triggers.success.iter();

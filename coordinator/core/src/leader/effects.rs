@@ -19,6 +19,7 @@ impl Leader {
                 Some(id)
             }
         };
+
         for effect in effects {
             match *effect {
                 Effect::Start { worker, fence } => {
@@ -134,6 +135,7 @@ impl Leader {
         let Some(known_worker) = self.workers.get(&worker) else {
             return;
         };
+
         for stream in &known_worker.streams {
             let Some(session) = self.sessions.get_mut(stream) else {
                 continue;
@@ -141,6 +143,7 @@ impl Leader {
             let Some(established) = session.established_mut() else {
                 continue;
             };
+
             let is_obsolete =
                 worker_info.is_removed || established.incarnation != worker_info.incarnation;
             if is_obsolete && !established.is_stale {

@@ -37,6 +37,7 @@ impl Leader {
             let Some(established) = session.established() else {
                 continue;
             };
+
             let ready = state
                 .worker(established.worker)
                 .and_then(|worker| worker.ready_session);
@@ -75,6 +76,7 @@ impl Leader {
         {
             return;
         }
+
         let disconnected = known_worker
             .and_then(|known_worker| known_worker.disconnected)
             .filter(|(disconnected, _)| *disconnected == session)
@@ -133,6 +135,7 @@ impl Leader {
         if worker.lost_at.is_none_or(is_early) {
             return;
         }
+
         // A worker with a live stream is about to be ready again, and keeps its leases.
         let is_connected =
             self.has_pending_hello(worker) || self.current_stream(worker.id).is_some();
@@ -140,6 +143,7 @@ impl Leader {
         if is_connected || known_worker.has_pending_commands() {
             return;
         }
+
         let started = known_worker.running.fences().collect();
         let unsent = known_worker.unsent.iter().copied().collect();
         self.propose(
@@ -177,6 +181,7 @@ impl Leader {
                 .worker(worker)
                 .is_some_and(|worker_info| worker_info.ready_session == Some(number))
         };
+
         let is_silent = |session: &WorkerSession| match &session.phase {
             SessionPhase::Open => has_timed_out(session),
             SessionPhase::HelloReceived(_) => false,
@@ -184,6 +189,7 @@ impl Leader {
                 has_timed_out(session) && !is_ready(established.worker, established.number)
             }
         };
+
         let silent: Vec<StreamNo> = self
             .sessions
             .iter()
@@ -230,6 +236,7 @@ impl Leader {
         ] {
             set.remove(&stream);
         }
+
         let Some((worker, _)) = session.worker() else {
             return;
         };
@@ -255,6 +262,7 @@ impl Leader {
                 self.pending_hellos.contains(stream),
                 "pending hello {stream}"
             );
+
             let awaits_reports = session
                 .established()
                 .is_some_and(|established| !established.is_stale && !established.is_ready_proposed);
@@ -268,6 +276,7 @@ impl Leader {
                 self.pending_heartbeats.contains(stream),
                 "heartbeats {stream}"
             );
+
             if let Some((worker, _)) = session.worker() {
                 let known_worker = self.workers.get(&worker);
                 assert!(
@@ -275,6 +284,7 @@ impl Leader {
                 );
             }
         }
+
         for known_worker in self.workers.values() {
             assert!(known_worker.ending_readiness <= known_worker.proposed);
             assert!(known_worker.outcomes.is_empty() && known_worker.returned.is_empty());

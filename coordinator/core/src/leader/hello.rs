@@ -71,12 +71,14 @@ impl Leader {
             let SessionPhase::HelloReceived(pending) = &mut session.phase else {
                 continue;
             };
+
             let known_worker = self.workers.entry(pending.hello.worker).or_default();
             let is_busy = known_worker.has_pending_commands();
             let is_settled = self.rounds.is_settled(pending.round);
             if is_busy || !is_settled {
                 continue;
             }
+
             let worker = state.worker(pending.hello.worker);
             let is_older = worker.is_some_and(|worker| {
                 worker.is_removed
@@ -112,16 +114,19 @@ impl Leader {
         let Some(session) = self.sessions.get_mut(&stream) else {
             return;
         };
+
         let SessionPhase::HelloReceived(pending) =
             std::mem::replace(&mut session.phase, SessionPhase::Open)
         else {
             return;
         };
+
         let PendingHello { hello, backlog, .. } = *pending;
         let held_as = |state: LeaseState| hello.held.iter().filter(move |held| held.state == state);
         for held in held_as(LeaseState::Running) {
             session.mark_started(held.fence, None);
         }
+
         let reacquirable: BTreeSet<Fence> = held_as(LeaseState::Queued)
             .chain(held_as(LeaseState::Running))
             .map(|held| held.fence)
@@ -173,12 +178,14 @@ impl Leader {
                     session.send_start(start);
                 }
             }
+
             self.not_ready.insert(stream);
             let known_worker = self.workers.entry(hello.worker).or_default();
             known_worker.disconnected = None;
             known_worker.running.clear();
             known_worker.unsent.clear();
         }
+
         self.to_flush.insert(stream);
         for message in backlog {
             self.handle_message(stream, message, state, out);

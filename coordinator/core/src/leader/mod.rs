@@ -309,6 +309,7 @@ impl Leader {
             self.close(stream, CloseReason::OutOfOrder, out);
             return;
         }
+
         if let SessionPhase::HelloReceived(pending) = &mut session.phase {
             pending.backlog_bytes += message.message.bytes();
             pending.backlog.push(message);
@@ -379,6 +380,7 @@ impl Leader {
         let Some(worker) = session.established().map(|established| established.worker) else {
             return;
         };
+
         if outcomes
             .iter()
             .any(|outcome| outcome.bytes() > OUTCOME_BYTES_MAX)
@@ -386,6 +388,7 @@ impl Leader {
             self.close(stream, CloseReason::LimitExceeded, out);
             return;
         }
+
         for outcome in outcomes.iter() {
             session.mark_reported(outcome.fence);
         }
@@ -406,12 +409,14 @@ impl Leader {
         let Some(established) = session.established() else {
             return;
         };
+
         let worker = established.worker;
         let incarnation = established.incarnation;
         let is_stale = established.is_stale;
         for lease in returned.iter() {
             session.mark_reported(lease.fence);
         }
+
         if is_stale {
             for lease in returned.iter() {
                 session.send_fence(ToWorker::Rejected, lease.fence);
@@ -457,12 +462,14 @@ impl Leader {
             self.close(stream, CloseReason::ChecksumMismatch, out);
             return;
         }
+
         let Some(established) = session
             .established()
             .filter(|established| !established.is_stale)
         else {
             return;
         };
+
         let is_ready = state
             .worker(established.worker)
             .is_some_and(|worker| worker.ready_session == Some(established.number));
@@ -484,12 +491,14 @@ impl Leader {
         self.respond_to_hellos(state, out);
         self.propose_reports(out);
         self.propose_ready(out);
+
         // A quorum can confirm a leader only after an entry of its own term is committed.
         if self.is_up
             && let Some(round) = self.rounds.start_if_due(self.now.boot)
         {
             out.push(LeaderOutput::Confirm { round });
         }
+
         self.acknowledge_heartbeats(state);
         self.check_workers(state, out);
         for stream in std::mem::take(&mut self.to_flush) {
@@ -512,6 +521,7 @@ impl Leader {
             for outcomes in split_reports(outcomes, Outcome::bytes) {
                 self.propose(Command::Outcomes { worker, outcomes }, out);
             }
+
             for returned in split_reports(returned, ReturnedLease::bytes) {
                 self.propose(
                     Command::Returned {
@@ -541,6 +551,7 @@ impl Leader {
         let Some(known_worker) = self.workers.get_mut(&worker) else {
             return;
         };
+
         known_worker.proposed = known_worker.proposed.saturating_sub(1);
         known_worker.proposed_bytes = known_worker
             .proposed_bytes
@@ -557,6 +568,7 @@ impl Leader {
                 return;
             }
         };
+
         let mut streams = known_worker
             .streams
             .iter()
@@ -589,6 +601,7 @@ fn split_reports<T>(mut reports: Vec<T>, bytes_of: fn(&T) -> usize) -> Vec<Vec<T
         }
         bytes += size;
     }
+
     for cut in cuts.into_iter().rev() {
         chunks.push(reports.split_off(cut));
     }

@@ -77,6 +77,7 @@ impl StateView for State {
         let worker = self
             .worker_no(hello.worker)
             .and_then(|number| self.worker(number));
+
         // The state stores a worker's termination time instead of its remaining lifetime.
         let is_same = |(stored, offered): (&(String, u64), &(String, u64))| {
             stored.0 == offered.0 && (stored.1 == offered.1 || stored.0 == LIFETIME)

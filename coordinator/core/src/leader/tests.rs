@@ -288,6 +288,7 @@ fn submission(steps: u32) -> SubmitRun {
     for step in 0..steps {
         section.node(&format!("s{step}"), NodeKind::Task(TaskNo(0)), true);
     }
+
     graph.sections.push(section.finish());
     SubmitRun {
         request: RequestId(1),
@@ -354,6 +355,7 @@ fn finished_trials_are_recorded_before_their_worker_is_ready_again() {
     harness.send_hello(2, 1, &[(1, LeaseState::Finished)]);
     harness.assert_actions("");
     harness.confirm();
+
     // The start of 2 got lost with its stream.
     harness.assert_actions("2: answer 1=Report, 2: start [2]");
     harness.send_message(2, outcomes(&[1]));
@@ -530,6 +532,7 @@ fn a_newer_incarnation_makes_the_older_one_stale() {
     harness.apply();
     harness.apply();
     harness.assert_actions("proposes Ready, 1: stale, 2: answer, 2: start [3, 4]");
+
     // The stale worker's leases are no longer its own to return, but its outcomes may count.
     harness.send_message(
         1,
@@ -546,6 +549,7 @@ fn effects_of_an_earlier_leader_are_not_performed() {
     let mut harness = Harness::ready();
     harness.submit(2);
     harness.assert_actions("1: start [1, 2]");
+
     // Another leader of the same state, before its own first entry.
     let older = std::mem::replace(&mut harness.leader, Leader::new(Term(2), None));
     drop(older);

@@ -79,6 +79,7 @@ impl MemberTable {
             Some((MemberKind::External(role), _)) if *role != holder.role => certified_grants(),
             Some((_, grants)) => grants.clone(),
         };
+
         Ok(Access {
             member: row.map(|row| row.id),
             name: holder.name.clone(),
@@ -94,6 +95,7 @@ impl MemberTable {
         {
             return Err(MemberRefusal::CallerRevoked);
         }
+
         let id = match holder.id {
             _ if holder.role == Role::Peer => return Ok(None),
             Some(id) => id,

@@ -352,6 +352,7 @@ impl MemberTable {
             token,
             max_uses,
         } = invitation;
+
         // Even a dedicated worker is part of the cluster that all namespaces share.
         by.check_scope(if role.is_for_machines() {
             &NamespaceSet::All
@@ -365,6 +366,7 @@ impl MemberTable {
                 .keys()
                 .try_for_each(|namespace| self.check_capacity(namespace))?;
         }
+
         let kind = match role {
             Role::Worker => MemberKind::Fleet(WorkerBounds {
                 namespaces: scope,
@@ -372,6 +374,7 @@ impl MemberTable {
             }),
             _ => MemberKind::User,
         };
+
         let row = MemberRow::new(new_id, name, kind, at.wall);
         let invited = MemberRow {
             grants,
@@ -387,6 +390,7 @@ impl MemberTable {
             Some(existing) if reuse => self.check_reuse(&by, existing, invited)?,
             Some(_) => return Err(MemberRefusal::NameTaken(invited.name)),
         };
+
         let kind = max_uses.map_or(TokenKind::Api, |max_uses| TokenKind::Join { max_uses });
         self.add_token(token.row(member, kind, by.name, at));
         Ok(())
@@ -421,6 +425,7 @@ impl MemberTable {
         if !(by.administers_cluster() || (is_own && by.manages(existing))) {
             return Err(MemberRefusal::NotClusterAdmin);
         }
+
         let has = &existing.grants;
         let wanted = &invited.grants;
         let is_match = existing.kind == invited.kind
@@ -457,6 +462,7 @@ impl MemberTable {
             None if self.named(&account.name).is_none() => self.add_member(account),
             None => return Err(MemberRefusal::NameConflict(account.name)),
         };
+
         if self.tokens_of(member).count() >= TOKENS_PER_MEMBER_MAX
             && let Some((_, oldest)) = self
                 .tokens_of(member)
@@ -465,6 +471,7 @@ impl MemberTable {
         {
             self.tokens.remove(&oldest);
         }
+
         self.member_mut(member).grants = grants.clone();
         self.add_token(token.row(member, TokenKind::Session(grants), issuer, at));
         Ok(())

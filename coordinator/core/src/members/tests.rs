@@ -129,6 +129,7 @@ fn a_further_token_for_a_name_is_explicit_and_states_its_role() {
         it.invite("", "submitter Anna ml"),
         Err(NameTaken("Anna".into()))
     );
+
     for other in [
         "viewer +anna ml",
         "submitter +anna etl",
@@ -141,6 +142,7 @@ fn a_further_token_for_a_name_is_explicit_and_states_its_role() {
             "{other}"
         );
     }
+
     it.invite("", "submitter +anna ml").unwrap();
     assert_eq!(
         (it.table.members().count(), it.table.tokens().count()),
@@ -162,9 +164,11 @@ fn the_credentials_of_a_revoked_member_never_return() {
     let token = it.invite("", "admin anna").unwrap();
     let member = it.table.named("anna").unwrap().id;
     assert_eq!(it.remove("", "anna"), Err(NotRevoked("anna".into())));
+
     it.revoke("", &member.to_string()).unwrap();
     assert_eq!(it.redeem(token, 1), Err(CallerRevoked));
     assert_eq!(it.invite("", "admin +anna"), Err(Revoked("anna".into())));
+
     it.remove("", "anna").unwrap();
     it.invite("", "admin anna").unwrap();
     assert_eq!(it.redeem(token, 1), Err(UnknownCredential));
@@ -184,6 +188,7 @@ fn a_revoked_worker_cannot_return_with_a_new_key() {
         worker: WorkerId(1),
     };
     assert_eq!(it.apply(revoke("ml")), Err(NotClusterAdmin));
+
     it.apply(revoke("")).unwrap();
     assert_eq!(it.redeem(used, 2), Err(TokenRevoked));
     assert_eq!(
@@ -200,6 +205,7 @@ fn the_admin_of_a_namespace_cannot_reach_beyond_it() {
     for line in ["viewer own ml", "viewer +own ml", "operator shared ml"] {
         it.invite("ml", line).unwrap();
     }
+
     it.promote("", "shared", "etl").unwrap();
     let before = it.table.clone();
     for line in [
@@ -210,11 +216,13 @@ fn the_admin_of_a_namespace_cannot_reach_beyond_it() {
     ] {
         assert_eq!(it.invite("ml", line), Err(NotClusterAdmin), "{line}");
     }
+
     let foreign = NotNamespaceAdmin("etl".parse().unwrap());
     assert_eq!(it.invite("ml", "viewer x ml etl"), Err(foreign.clone()));
     assert_eq!(it.promote("ml", "own", "etl"), Err(foreign));
     assert_eq!(it.promote("ml", "own", ""), Err(NotClusterAdmin));
     assert_eq!(it.revoke("ml", "shared"), Err(NotClusterAdmin));
+
     for hidden in ["stranger", "nobody", &token] {
         assert_eq!(it.revoke("ml", hidden), Err(NotFound(hidden.into())));
         assert_eq!(it.promote("ml", hidden, "ml"), Err(NotFound(hidden.into())));
@@ -227,6 +235,7 @@ fn the_admin_of_a_namespace_cannot_reach_beyond_it() {
     };
     assert_eq!(it.apply(unset), Err(LastRole("own".into())));
     assert_eq!(it.table, before);
+
     it.promote("ml", "colleague", "ml").unwrap();
     it.revoke("ml", "colleague").unwrap();
     assert_eq!(it.remove("ml", "colleague"), Err(NotClusterAdmin));
@@ -240,11 +249,13 @@ fn single_sign_on_neither_takes_over_a_name_nor_escapes_a_revocation() {
     for name in ["anna", "bob"] {
         assert_eq!(it.sign_in("2", name), Err(NameConflict(name.into())));
     }
+
     it.apply(MemberChange::SignOut { token: first }).unwrap();
     assert_eq!(
         [first, second].map(|id| it.table.valid_token(id).is_ok()),
         [false, true]
     );
+
     it.revoke("", "bob").unwrap();
     it.now = it.now + CERTIFICATE_LIFETIME;
     assert_eq!(it.sign_in("1", "robert"), Err(CallerRevoked));
@@ -264,6 +275,7 @@ fn rows_are_forgotten_once_no_credential_needs_them() {
     );
     assert_eq!(it.names_after(HOUR), ["anna", "busy", "bob"]);
     assert_eq!(it.table.tokens().count(), 0);
+
     it.apply(MemberChange::Renew {
         member: it.table.named("busy").unwrap().id,
     })

@@ -49,6 +49,7 @@ impl State {
                 None => return Ok(trial),
             }
         }
+
         Err(AvoidedWorker {
             class,
             worker,

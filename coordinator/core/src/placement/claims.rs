@@ -45,6 +45,7 @@ impl Window {
                 until: since + FIRST_WINDOW,
             };
         };
+
         let period = FIRST_WINDOW.0 << doublings;
         let opens = since + Span(2 * period - period / 4);
         let closes = since + Span(2 * period);
@@ -182,6 +183,7 @@ impl State {
         if class.is_isolated || claimants.clone().any(|claimant| claimant.is_isolated) {
             return 0;
         }
+
         let slots = |free: u64, need: &dyn Fn(&SchedulingClass) -> u64| {
             claimants.clone().map(need).fold(free, u64::saturating_sub) / need(class)
         };

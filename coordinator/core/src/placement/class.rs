@@ -154,6 +154,7 @@ impl SchedulingClass {
         let Some(mean) = self.mean_duration else {
             return 0;
         };
+
         let mean = (mean / MEAN_SCALE).max(1);
         if mean > ruleset.prefetch_trial_time.0 {
             return 0;

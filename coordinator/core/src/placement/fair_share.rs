@@ -203,6 +203,7 @@ impl State {
                 .iter()
                 .any(|worker| self.is_usable(worker, class))
         };
+
         let blocked = waiting
             .iter()
             .filter(|(_, it)| self.startable(it).any(has_worker));

@@ -87,6 +87,7 @@ impl State {
         if !self.scheduler.is_unfinished {
             self.scheduler.candidates.clear();
         }
+
         self.scheduler.is_unfinished |= round.has_deferred;
         self.release_claims(&previous_claims);
         self.requeue_avoided(&round.avoided);
@@ -94,6 +95,7 @@ impl State {
         for (namespace, classes) in waiting {
             self.reserve_quota(namespace, classes, entry.now);
         }
+
         if let Some(capacity) = shared {
             self.set_lead_rates(waiting, capacity);
             self.recheck_windows(entry.now);
@@ -119,6 +121,7 @@ impl State {
                 }
                 return;
             }
+
             let is_alone = contenders.len() == 1;
             match self.take_turn(&mut contenders[index], is_alone, round, out) {
                 TurnResult::Granted => {
@@ -209,12 +212,14 @@ impl State {
             {
                 return TurnResult::Granted;
             }
+
             if let Some(capacity) = round.shared.filter(|it| self.is_justified(claim, *it)) {
                 self.add_claim(claim, capacity);
                 contender.claimed.cpu_millis = self.scheduler.cpu_millis(claim.class).into();
                 return TurnResult::Claimed;
             }
         }
+
         open.sort_by_cached_key(|search| Reverse(self.serving_order(search.class)));
         while let Some(mut search) = open.pop() {
             let is_only_class = is_alone && open.is_empty();
@@ -222,6 +227,7 @@ impl State {
                 open.push(search);
                 return TurnResult::Granted;
             }
+
             self.scheduler.classes[search.class as usize].needs_full_scan = false;
             if contender.pairs >= self.ruleset.schedule_pairs {
                 // The next entry searches only the remaining classes, so all get their turn.
@@ -264,6 +270,7 @@ impl State {
         } else {
             None
         };
+
         let allowed = u32::try_from(self.quota_slots(class, Allocation::default()));
         let allowed = allowed
             .unwrap_or(u32::MAX)
@@ -302,6 +309,7 @@ impl State {
                     slot,
                 });
             }
+
             if let Some(leases) = key {
                 if queue.key.is_none() && class.waiting.is_empty() {
                     class.blocked_since = entry.now;
@@ -327,6 +335,7 @@ impl State {
         } else {
             (*candidates.first()?, candidates.len() as u32)
         };
+
         Some(ClassSearch {
             class: number,
             worker,
@@ -410,6 +419,7 @@ impl State {
         {
             return None;
         }
+
         let leases_left = self.ruleset.worker_leases.saturating_sub(worker.leases);
         let capacity = if is_prefetch {
             let prefetched = worker.leases - worker.charged;
@@ -422,6 +432,7 @@ impl State {
             // Leases prefetched earlier get free CPUs first.
             0
         };
+
         let capacity = capacity
             .min(leases_left)
             .min(if class.is_isolated { 1 } else { u32::MAX });
@@ -452,6 +463,7 @@ impl State {
                 self.scheduler.candidates.len() as u32
             };
         }
+
         search.worker = if self.scheduler.classes[search.class as usize].needs_full_scan {
             WorkerNo((search.worker.0 + 1) % self.workers.rows.len() as u32)
         } else {
@@ -482,6 +494,7 @@ impl State {
                 .get(trial.slot)
                 .binding_units(trial.row, &state.ruleset)
         };
+
         let class = &mut self.scheduler.classes[number as usize];
         let is_uncontended = is_only_class && class.waiting.len() == 1 && class.pool.is_none();
         class.blocked_since = entry.now;
@@ -527,6 +540,7 @@ impl State {
             // From now on, an outcome under the older fence is refused.
             self.leases.remove(old_fence);
         }
+
         self.leases.insert(
             fence,
             LeaseRow {
@@ -564,12 +578,14 @@ impl State {
                 self.unreserve(number);
                 continue;
             }
+
             let class = &self.scheduler.classes[number as usize];
             if class.reserved.is_some()
                 || entry.now < class.blocked_since + self.ruleset.reserve_after
             {
                 continue;
             }
+
             let leader_epoch = self.leader_epoch;
             let fits = (0..)
                 .map(WorkerNo)

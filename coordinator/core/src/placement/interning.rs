@@ -88,6 +88,7 @@ impl State {
         } else {
             BTreeSet::new()
         };
+
         if unused.len() < replaced {
             return Err(LimitExceeded::new(
                 namespace,
@@ -110,6 +111,7 @@ impl State {
                 }
             };
         }
+
         Ok(positions
             .into_iter()
             .map(|position| classes[position])

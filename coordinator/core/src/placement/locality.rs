@@ -64,6 +64,7 @@ impl State {
                 && self.avoided_until(run, trial.row, class, *worker).is_none()
         });
         let (best, _) = available.max_by_key(|(worker, bytes)| (*bytes, Reverse(*worker)))?;
+
         // By the next entry the worker will have fetched the others, too.
         self.record_holder(best, &inputs, LogIndex(self.last_applied.0 + 1));
         Some(best)
@@ -150,6 +151,7 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
             });
         }
     }
+
     // Which values a function needs is unknown here, so all count that the step may get.
     let mut remaining = FILES_READ_MAX;
     let arguments = bound.and_then(|bound| bound.arguments);

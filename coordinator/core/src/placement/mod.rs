@@ -95,6 +95,7 @@ impl Scheduler {
                 && class.placement == new_class.placement
                 && class.pool == new_class.pool
         };
+
         let existing = self.classes.iter().position(is_same_class);
         let index = existing.unwrap_or_else(|| {
             self.classes.push(new_class);

@@ -150,6 +150,7 @@ impl State {
                     .iter()
                     .any(|worker| self.is_usable(worker, class))
         };
+
         let next = previous.filter(is_overdue).or_else(|| {
             waiting
                 .iter()

@@ -80,6 +80,7 @@ impl State {
         if self.workers.rows.len() < 2 {
             return;
         }
+
         let overloaded = numbered().filter(|(_, worker)| {
             worker.first_prefetched != 0 && worker.recalled == 0 && worker.is_ready(leader_epoch)
         });
@@ -88,6 +89,7 @@ impl State {
         else {
             return;
         };
+
         let idle = numbered().filter(|(no, row)| {
             let is_free = row.reserved_for.is_empty()
                 && self
@@ -107,6 +109,7 @@ impl State {
         else {
             return;
         };
+
         let mut capacity = row.free_cpu_millis();
         let now = self.log_time();
         let mut fence = Fence(self.workers.get(from).last_lease);
@@ -118,6 +121,7 @@ impl State {
             if u64::from(cpu_millis) > capacity || !fits {
                 break;
             }
+
             let avoided_until =
                 self.avoided_until(self.runs.get(lease.slot), lease.node, lease.class, to);
             if let Some(until) = avoided_until.filter(|until| now < *until) {
@@ -125,6 +129,7 @@ impl State {
                 self.scheduler.recheck(until);
                 break;
             }
+
             let Some(lease) = self.leases.get_mut(fence) else {
                 break;
             };

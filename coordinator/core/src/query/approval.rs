@@ -119,6 +119,7 @@ impl RunRow {
         } else {
             &format!(": {}", sanitize(&message))
         };
+
         let step = shell_quote(&format_step_reference(&self.id, &self.path(row)));
         let by = match self.approvers(row) {
             Approvers {
@@ -140,6 +141,7 @@ impl RunRow {
                 format!(" by a second person who is an {role}")
             }
         };
+
         let description = format!("waiting for `dagmar approve {step}`{by}{message}");
         if self.wait_at(row).is_none_or(|wait| wait.show().is_empty()) {
             return description;

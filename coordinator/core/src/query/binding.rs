@@ -76,6 +76,7 @@ impl RunRow {
             } => (branches.len(), self.value_bytes(row, parameter)),
             _ => (0, 0),
         };
+
         match composite.items().map(|items| &items.source) {
             Some(ItemSource::Parameter(name)) => bytes += self.value_bytes(row, name),
             Some(ItemSource::Matrix(dimensions)) => {
@@ -153,6 +154,7 @@ impl RunRow {
         let Some(task) = task.filter(|task| task.needs_binding()) else {
             return view.clone();
         };
+
         let find = |name: &str| scope::find(self, row, name);
         let arguments = task.arguments.iter().flatten();
         let arguments = arguments.map(|it| (it.name(), it.source(), it.resolve(&find).ok()));
@@ -164,6 +166,7 @@ impl RunRow {
         } else {
             view.clone()
         };
+
         for (name, source, value) in arguments.chain(substituted) {
             let Some(value) = value else { continue };
             // The graph or the parameters of the run have it, and each item would repeat it.

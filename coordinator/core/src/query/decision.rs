@@ -80,17 +80,20 @@ impl State {
             ticket: row.nodes.get(node).at,
             kind,
         };
+
         if let Some(message) = row.approval_message(node) {
             return Some(request(DecisionKind::Approval { message }));
         }
         if row.waits.contains_key(&node) {
             return row.wait_decision(node).map(request);
         }
+
         if row.awaiting_content.contains(&node)
             && let Some(items) = row.items_request(node)
         {
             return Some(request(DecisionKind::Items(items)));
         }
+
         if row.awaiting_content.contains(&node) {
             let CompositeMode::Dynamic {
                 secrets,
@@ -112,6 +115,7 @@ impl State {
                 value_defaults: value_defaults.clone(),
             }));
         }
+
         let condition = row.condition(node)?;
         let frame = row.frames.get(row.nodes.get(node).frame);
         let section = row.graph.graph.section(condition.section);
@@ -121,6 +125,7 @@ impl State {
                 row.nodes.get(frame.row(*no)).status,
             )
         };
+
         let when = condition.when.clone()?;
         // The search covers the whole section, so skip it unless needed.
         let needs_failure = when.contains("failure");
@@ -156,6 +161,7 @@ fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
             predecessors[to.0 as usize].push(from);
         }
     }
+
     let status = |no: NodeNo| run.nodes.get(frame.row(no)).status;
     let led_to_fail = failure_causes(section, status);
     let is_cause = |no: NodeNo| {
@@ -169,6 +175,7 @@ fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
             || (status(no) == NodeStatus::Failed && is_unhandled)
             || (ends_section() && section_has_failed(run, frame.row(no)))
     };
+
     let mut visited = BTreeSet::new();
     let mut stack = vec![frame.node(node)];
     while let Some(no) = stack.pop() {

@@ -77,6 +77,7 @@ impl State {
             demand.steps += steps;
             demand.time_limit = demand.time_limit.zip(time_limit).map(|(a, b)| a.max(b));
         }
+
         let mut demands: Vec<WorkerDemand> = demands.into_values().collect();
         demands.sort_by_key(|demand| Reverse(demand.steps));
         demands
@@ -104,6 +105,7 @@ impl State {
                     steps = steps.min(*free);
                     *free -= steps;
                 }
+
                 if steps > 0 {
                     let step = self.scheduler.classes[queue.class as usize].allocation();
                     *planned = planned.plus(step.times(steps));
@@ -111,6 +113,7 @@ impl State {
                 }
             }
         }
+
         // Prefetched leases wait on a busy worker.
         for worker in &self.workers.rows {
             for (_, lease) in self.prefetched(worker) {

@@ -37,6 +37,7 @@ impl RunRow {
                 _ => String::new(),
             };
         }
+
         match summary.end_reason {
             EndReason::Normal => String::new(),
             EndReason::UpstreamFailed => format!("upstream failed: {}", name(summary.cause)),

@@ -79,6 +79,7 @@ impl InputTracker {
         if !self.is_single_record {
             self.collect_unemitted(view, &mut unemitted);
         }
+
         if is_within_budget {
             parameters
         } else {
@@ -94,6 +95,7 @@ impl InputTracker {
         else {
             return;
         };
+
         if !self.visited.insert(identity) {
             return;
         }
@@ -124,6 +126,7 @@ fn input_artifacts<'v>(
             }
         });
     }
+
     let is_ordered = has_tree && found.len() > 1;
     found.into_iter().map(move |(name, (position, value))| {
         let value = if is_ordered {

@@ -38,6 +38,7 @@ impl State {
                 footprint: self.footprint(namespace),
             }
         };
+
         let mut all: BTreeMap<_, _> = self
             .namespaces
             .settings
@@ -50,6 +51,7 @@ impl State {
             };
             status.waiting_steps += run.queues.iter().map(|it| u64::from(it.len)).sum::<u64>();
         }
+
         for (_, lease) in self
             .workers
             .rows

@@ -38,6 +38,7 @@ impl NamespaceView<'_> {
                 *waiting.entry(&pool.name).or_default() += u64::from(queue.len);
             }
         }
+
         let view = |(name, waiting): (&String, u64)| PoolView {
             name: name.clone(),
             occupancy: self.pool_occupancy(&PoolId::pool(name)),

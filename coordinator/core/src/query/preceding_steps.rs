@@ -51,6 +51,7 @@ impl RunRow {
                 .iter()
                 .any(|edge| edge == (EdgeKind::OnFailure, frame.node(row)))
         };
+
         let mut failures = FailureCollector {
             run: self,
             entries: Vec::new(),
@@ -59,6 +60,7 @@ impl RunRow {
         for no in rows.nodes().filter(|no| is_finalizer || is_handled(*no)) {
             failures.visit_node(location, section, no, &frame.indices);
         }
+
         // A later step in a handler's chain does not directly follow a failure.
         if !is_finalizer && failures.entries.is_empty() {
             return None;
@@ -70,6 +72,7 @@ impl RunRow {
             None if has_failed => "failed",
             None => "succeeded",
         };
+
         Some(PrecedingResults {
             state: state.into(),
             failures: PrecedingResults::failures_json(&failures.entries).into(),
@@ -101,11 +104,13 @@ impl FailureCollector<'_> {
         if summary.status != NodeStatus::Failed || self.entries.len() == FAILURES_REPORTED_MAX {
             return;
         }
+
         let kind = run.graph.graph.section(section).kind(no);
         let count_before = self.entries.len();
         if matches!(kind, NodeKind::Composite(_)) && summary.group != NONE {
             self.visit_group(summary.group);
         }
+
         // A composite itself is reported only if nothing in it failed.
         if self.entries.len() == count_before {
             self.add_failure(location, section, no, &summary, indices);
@@ -168,6 +173,7 @@ impl FailureCollector<'_> {
                 (earlier.reason, Some(earlier.last_lines.to_string()))
             }),
         };
+
         let text = self
             .run
             .describe_end(location, section, no, summary, indices);
@@ -194,6 +200,7 @@ impl RunRow {
         if group == NONE {
             return None;
         }
+
         let row = self.groups.get(group);
         if self.composite(row).is_map() {
             row.displayed_item(*frame).map(|item| item.unquoted())

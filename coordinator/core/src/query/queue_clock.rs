@@ -82,6 +82,7 @@ impl QueueClock {
         {
             return;
         }
+
         self.marks.push(Mark {
             sequence,
             earliest: now,
@@ -90,6 +91,7 @@ impl QueueClock {
         if self.marks.len() < MARKS_MAX {
             return;
         }
+
         self.marks.dedup_by(|later, earlier| {
             let span = later.latest.since(earlier.earliest);
             let is_close = span.0 <= now.since(later.latest).0 / PRECISION;
@@ -99,6 +101,7 @@ impl QueueClock {
             }
             is_close
         });
+
         // Only a clock that jumps back and forth leaves this many.
         self.marks
             .drain(..self.marks.len().saturating_sub(MARKS_MAX / 2));
@@ -133,6 +136,7 @@ mod tests {
                 .waiting_since(&harness.state)
                 .map(|time| time.0 / 1_000_000 % 100)
         };
+
         // Such a step is never prefetched.
         let graph = graph(&[task("a").non_idempotent()]);
         for (seconds, waiting_since) in [(10, None), (20, Some(20)), (30, Some(20))] {
@@ -141,6 +145,7 @@ mod tests {
             harness.expect_run(&graph);
             assert_eq!(apply(&mut harness, seconds, submission), waiting_since);
         }
+
         let (fence, _) = harness.running.pop_first().unwrap();
         let outcomes = vec![outcome(fence, TrialStatus::Succeeded, &[])];
         let finish = Command::Outcomes {
@@ -159,6 +164,7 @@ mod tests {
         for sequence in (1..=entries) {
             clock.mark(sequence, time(sequence));
         }
+
         assert!(clock.marks.len() < MARKS_MAX);
         for sequence in (1..entries).step_by(997) {
             let error = clock

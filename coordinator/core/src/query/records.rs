@@ -127,12 +127,14 @@ impl Iterator for NodeRecords<'_> {
                         self.stack.pop();
                         continue;
                     }
+
                     let no = NodeNo(block.next);
                     block.next += 1;
                     let kind = section.kind(no);
                     if kind.is_terminal() {
                         continue;
                     }
+
                     let record = self.run.node_record(self.state, block, no);
                     let group = self.run.node_summary(block.location, no).group;
                     if group != NONE && matches!(kind, NodeKind::Composite(_)) {
@@ -142,6 +144,7 @@ impl Iterator for NodeRecords<'_> {
                             self.run, group, enclosing,
                         )));
                     }
+
                     let adjusted = match self.running {
                         Some(running) => running.adjust(record),
                         None => record,
@@ -188,6 +191,7 @@ impl CompositeCursor {
             let own_frames = frames.filter(|(_, frame)| !frame.is_free() && frame.group == group);
             open.extend(own_frames.map(|(number, frame)| (frame.item, number)));
         }
+
         let cursor = json_list::first_cursor(run.groups.get(group).items.raw_json()).unwrap_or(0);
         CompositeCursor {
             group,
@@ -209,12 +213,14 @@ impl CompositeCursor {
         if item >= group.next {
             return None;
         }
+
         if let Some(frame) = self.open.get(&item) {
             let location = FrameLocation::Open {
                 first: run.frames.get(*frame).first_row,
             };
             return Some(self.frame_record(run, location, NodeStatus::Leased));
         }
+
         if self.range.is_none_or(|(_, end)| item >= end) {
             let range = group.range_starting_at(item)?;
             let ended = (!range.is_distinct).then_some(range.ended_at);
@@ -224,6 +230,7 @@ impl CompositeCursor {
             };
             self.range = Some((location, item + range.count));
         }
+
         let (location, end) = self.range?;
         let body = run.body(group, item);
         let status = run.frame_status(location, body);
@@ -318,6 +325,7 @@ impl CompositeCursor {
         } else {
             Some((0, list.len() as u32, 0))
         };
+
         let Some((start, end, next_cursor)) = span else {
             return Arc::default();
         };
@@ -351,6 +359,7 @@ impl RunRow {
                 first: self.frames.get(0).first_row,
             });
         };
+
         let open = self.frames.iter().find(|frame| {
             !frame.is_free() && frame.section == section && *frame.indices == *indices
         });
@@ -359,6 +368,7 @@ impl RunRow {
                 first: frame.first_row,
             });
         }
+
         let (parent, composite) = self.graph.graph.section(section).parent()?;
         let group = self
             .node_summary(self.locate_frame(parent, outer_indices)?, composite)
@@ -366,6 +376,7 @@ impl RunRow {
         if group == NONE {
             return None;
         }
+
         let group = self.groups.get(group);
         let range = (0..=*item)
             .rev()
@@ -436,6 +447,7 @@ impl RunRow {
             trials.push(row);
             trial = row.previous;
         }
+
         let imported = self.imported(block.section, no, &block.indices);
         let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
         let reused = imported
@@ -465,17 +477,20 @@ impl RunRow {
                 )
             }));
         }
+
         if let Some(reused) = reused {
             let rank = |name| rank_of(self.rank(block.section, no), reused.source_of(name));
             let own = reused.outputs.iter();
             outputs.extend(own.map(|(name, value)| (name.clone(), rank(name), value.clone())));
         }
+
         let reason = match reused {
             Some(reused) => reused.reason.clone(),
             None => self
                 .describe_end(block.location, block.section, no, &summary, &block.indices)
                 .into(),
         };
+
         let approval = match summary.end_reason {
             EndReason::ApprovalDecided => self
                 .approval_decision(block.section, no, &block.indices)
@@ -483,6 +498,7 @@ impl RunRow {
                 .map(Box::new),
             _ => reused.and_then(|reused| reused.approval.clone()),
         };
+
         let path: Arc<str> = self
             .graph
             .graph
@@ -505,6 +521,7 @@ impl RunRow {
                 own.extend(self.running_attempt(state, block, task, no));
             }
         }
+
         let mut attempts = imported.map_or_else(Vec::new, |imported| imported.attempts);
         attempts.extend(own.into_iter().map(|own| AttemptRecord {
             number: earlier_attempts + own.number,
@@ -657,6 +674,7 @@ impl RunRow {
                 }
             }
         };
+
         let stack = level.into_iter().collect();
         let inside = NodeRecords {
             state,

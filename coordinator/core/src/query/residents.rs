@@ -98,6 +98,7 @@ impl RunRow {
             if frame.is_free() {
                 continue;
             }
+
             for row in index
                 .nodes(function, frame.section)
                 .map(|node| frame.row(node))

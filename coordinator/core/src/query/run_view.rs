@@ -203,6 +203,7 @@ impl<'a> RunView<'a> {
                 None => (None, String::new()),
             },
         };
+
         let start = flatten_parameters(&run.initial_scope);
         RunRecord {
             run_id: run.id.clone(),
@@ -299,6 +300,7 @@ impl RunRow {
                         .is_some_and(|it| CacheStatus::is_hit_in(&[(&*it.key, it.value.clone())]))
             }
         };
+
         let reason = match reused {
             Some(reused) => reused.reason,
             None => self
@@ -311,6 +313,7 @@ impl RunRow {
                 )
                 .into(),
         };
+
         StepProgress {
             name: section.name(no).into(),
             status: if is_leased && !is_running {

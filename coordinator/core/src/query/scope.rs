@@ -85,6 +85,7 @@ pub(crate) fn of_arguments(run: &RunRow, row: u32, arguments: &ValueView) -> Sco
             .get_or_init(|| of_node(run, group.node).only_artifacts());
         Scope::stack(frame_values(run, frame).artifacts(), shared.clone())
     };
+
     Scope {
         overlay: node.view.artifacts().join(arguments),
         base,
@@ -114,6 +115,7 @@ pub(crate) fn frame_values(run: &RunRow, frame: &FrameRow) -> ValueView {
     let group = run.groups.get(frame.group);
     let (items, index_name) = item_names(run, group, frame);
     let mut view = group.initial_values(frame.item, run.composite(group).is_loop());
+
     // The name of an item wins over that of its index, and both over what was written before.
     for (position, (name, text)) in item_bindings(items, group, frame).enumerate() {
         view = view.with(&name.into(), Rank::MAX, item_value(frame, position, text));

@@ -24,6 +24,7 @@ impl State {
         let node = run.nodes.get(row);
         let frame = run.frames.get(node.frame);
         let no = frame.node(row);
+
         // A node whose task cannot be bound has failed before it became ready.
         let BoundTask { task, arguments } =
             run.bind(row, &task_at(run, row, run.task_of(row)?)).ok()?;
@@ -36,12 +37,14 @@ impl State {
         } else {
             run.path(row).into()
         };
+
         let context = &run.context.fields;
         let code = context
             .step_snapshots
             .get(&*path)
             .copied()
             .or(context.code_snapshot);
+
         // Here and not in the graph, so that it also applies to generated steps.
         let task = match &context.reproduction {
             Some(reproduction) => Arc::new(task.at_step(&path, reproduction)),
@@ -52,6 +55,7 @@ impl State {
         } else {
             Arc::default()
         };
+
         let preceding_steps = run.preceding_steps(row).map(Arc::new);
         let is_named = || {
             context
@@ -59,6 +63,7 @@ impl State {
                 .iter()
                 .any(|named| is_inside(&path, named))
         };
+
         let reuse = if run.earlier_attempts(row) == 0 && node.failed_attempts == 0 {
             Reuse::Cache
         } else if node.failed_attempts > 0 || is_named() {
@@ -68,6 +73,7 @@ impl State {
         } else {
             Reuse::Cache
         };
+
         Some(StartTrial {
             fence,
             name: TrialName {
@@ -117,6 +123,7 @@ fn task_at(run: &RunRow, row: u32, task: TaskNo) -> Arc<Task> {
     if frame.is_root() || !run.groups.get(frame.group).is_reducer(frame.item) {
         return Arc::clone(task);
     }
+
     let lists = list_names(&run.groups.get(frame.group).inputs).into_iter();
     let returns = lists.map(|name| Return::named(&name));
     Arc::new(Task {

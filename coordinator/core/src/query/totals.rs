@@ -66,6 +66,7 @@ impl State {
                 .sum::<u64>();
             totals.leased += u64::from(run.leases);
         }
+
         for worker in self
             .workers()
             .filter(|worker| worker.ready_session.is_some())

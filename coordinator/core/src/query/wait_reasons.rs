@@ -236,6 +236,7 @@ pub fn wait_reasons(
     if !row.is_live() {
         return vec![WaitReason::RunEnded { status: row.status }];
     }
+
     let mut reasons = Vec::new();
     if let Some(stop) = &row.stop {
         reasons.push(WaitReason::RunStopping {
@@ -244,6 +245,7 @@ pub fn wait_reasons(
     } else if let Some(by) = &row.paused_by {
         reasons.push(WaitReason::RunPaused { by: by.clone() });
     }
+
     match path.map(|path| find_step(row, path)) {
         None | Some(Some(_)) if row.awaits_admission => reasons.extend(queue_reason(state, row)),
         None => add_run_reasons((state, running), row, &mut reasons),
@@ -302,6 +304,7 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
             ahead: runs.queued.range(..run.number).count(),
         });
     }
+
     let context = &run.context.fields;
     let pipeline = state.deployments[&run.namespace].get(context.pipeline())?;
     if let Some(other) = pipeline.active_run_for_partition_of(run.number) {
@@ -311,6 +314,7 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
             run: other.clone(),
         });
     }
+
     Some(WaitReason::MaxRuns {
         pipeline: context.pipeline().to_owned(),
         limit: pipeline.settings.max_runs?,
@@ -343,12 +347,14 @@ fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitRea
             if is_waiting || node.status.has_ended() {
                 continue;
             }
+
             // Approvals have a limit of their own, so that busy steps cannot hide them.
             let listed = if run.awaiting_approval.contains(&row) {
                 &mut approvals
             } else {
                 &mut others
             };
+
             if *listed == STEPS_LISTED_MAX {
                 omitted += 1;
                 continue;
@@ -364,6 +370,7 @@ fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitRea
             }));
         }
     }
+
     if omitted > 0 {
         reasons.push(WaitReason::MoreSteps { count: omitted });
     }
@@ -419,6 +426,7 @@ fn add_node_reasons(
                     occupancy: None,
                 });
             }
+
             let worker = state.workers.get(lease.worker);
             reasons.push(WaitReason::Running {
                 worker: worker.name.clone(),
@@ -462,6 +470,7 @@ fn add_node_reasons(
         }
         status => reasons.push(WaitReason::Ended { status }),
     }
+
     if matches!(node.status, NodeStatus::Waiting | NodeStatus::Ready)
         && let Some(avoidance) = run.avoidances.get(&row)
         && let Some((worker, reason)) = &avoidance.last_staging_failure
@@ -485,6 +494,7 @@ fn add_upstream_reasons(
     let section = run.graph.graph.section(frame.section);
     let no = frame.node(row);
     let count_before = reasons.len();
+
     // A finalizer waits for its whole section, without an edge from each step.
     let waits_for_all = run
         .condition(row)
@@ -494,6 +504,7 @@ fn add_upstream_reasons(
         section.edges(*from).targets.contains(&no)
             || (waits_for_all && is_step && run.finalizer(frame.row(*from)).is_none())
     };
+
     for from in section.nodes().filter(is_upstream) {
         if waits_for_all && reasons.len() - count_before == STEPS_LISTED_MAX {
             break;
@@ -511,6 +522,7 @@ fn add_upstream_reasons(
             reasons.push(WaitReason::Upstream { step, status });
         }
     }
+
     if reasons.len() == count_before {
         reasons.push(WaitReason::Agenda);
     }
@@ -533,12 +545,14 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
             occupancy,
         });
     }
+
     if let Some(until) = state.held_after_restore(queue.class) {
         return reasons.push(WaitReason::Restored { until });
     }
     if let Some(quota) = state.exhausted_quota(queue.class) {
         return reasons.push(WaitReason::Quota(quota));
     }
+
     let need = class.cpu_millis();
     let workers = state.workers.serving(&run.namespace);
     let reason_for = |number, worker: &WorkerRow| match (
@@ -551,6 +565,7 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
         }
         (reason, _) => reason,
     };
+
     let worker_reasons = workers
         .map(|(no, worker)| (worker.name.clone(), reason_for(no, worker)))
         .collect();
@@ -567,6 +582,7 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
             .keys()
             .filter(|other| **other != run.namespace)
     };
+
     let mut usable = state
         .workers
         .rows
@@ -579,6 +595,7 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
             weight,
         });
     }
+
     let ahead = std::iter::successors(Some(run.nodes.get(row).back_link), |previous| {
         (*previous != NONE).then(|| run.nodes.get(*previous).back_link)
     });
@@ -586,6 +603,7 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
     if ahead > 0 {
         reasons.push(WaitReason::BehindSteps { ready: ahead });
     }
+
     let runs = class
         .waiting
         .iter()
@@ -654,6 +672,7 @@ fn permanent_reason(class: &SchedulingClass, worker: &WorkerRow) -> Option<Unsch
             cpu_millis: worker.cpu_millis,
         });
     }
+
     let amount = |name: &str| amount_of(&worker.resources, name);
     if let Some((name, _)) = amounts.iter().find(|(name, need)| amount(name) < *need) {
         return Some(UnschedulableReason::InsufficientResource {
@@ -661,6 +680,7 @@ fn permanent_reason(class: &SchedulingClass, worker: &WorkerRow) -> Option<Unsch
             amount: amount(name),
         });
     }
+
     let (key, value) = class.mismatched_label(worker)?;
     Some(UnschedulableReason::LabelMismatch {
         key: key.to_owned(),
@@ -700,6 +720,7 @@ pub fn unschedulable_steps(state: &State, run: RunNo) -> Vec<(Arc<str>, WaitReas
             ));
             continue;
         }
+
         let workers = state
             .workers
             .serving(&run.namespace)
@@ -709,6 +730,7 @@ pub fn unschedulable_steps(state: &State, run: RunNo) -> Vec<(Arc<str>, WaitReas
         let Some(workers) = worker_reasons.collect::<Option<Vec<_>>>() else {
             continue;
         };
+
         let cpu_millis = class.cpu_millis();
         let placement = class.placement.clone();
         let step = first_step(run, index as u32).into();
@@ -772,12 +794,14 @@ pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
                 (node.group, node.status)
             }
         };
+
         let Some(key) = segments.next() else {
             return Some(match rows {
                 FrameRows::Open(first) => StepLocation::Row(first + no.0),
                 FrameRows::Ended(_) => StepLocation::Ended { status },
             });
         };
+
         let NodeKind::Composite(composite) = run.graph.graph.section(section).kind(no) else {
             return None;
         };
@@ -785,6 +809,7 @@ pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
         if group == NONE {
             return None;
         }
+
         let row = run.groups.get(group);
         // A composite runs only one of the sections that were generated for it.
         let mut frames = composite.frames_with_key(key).into_iter();
@@ -793,6 +818,7 @@ pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
         if is_reducer && !row.is_reducing {
             return Some(StepLocation::Unopened { group });
         }
+
         let item = if is_reducer { row.count - 1 } else { item };
         if item >= row.count {
             return None;
@@ -813,6 +839,7 @@ fn item_rows(run: &RunRow, group: u32, item: u32) -> Option<FrameRows> {
     if let Some(frame) = frames.find(|frame| frame.item == item) {
         return Some(FrameRows::Open(frame.first_row));
     }
+
     let group = run.groups.get(group);
     let range = group
         .ranges

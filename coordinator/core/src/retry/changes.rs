@@ -114,6 +114,7 @@ impl GraphChanges {
         changes.instances = instances
             .map(|(path, why)| (path.clone(), why.clone()))
             .collect();
+
         // Generated sections, and branches whose names are numbers, share paths.
         let mut seen = BTreeSet::new();
         changes.tasks.retain(|path| seen.insert(path.clone()));
@@ -159,6 +160,7 @@ impl GraphChanges {
                 _ => None,
             })
         };
+
         let chain = std::iter::successors(upstream(reasons), |it| upstream(&self.reasons_for(it)));
         let mut causes = chain.take(self.reasons.len()).map(|step| {
             let reasons = self.own_reasons(&step);
@@ -281,6 +283,7 @@ impl Comparison<'_> {
                     vec![PlanReason::NewStep]
                 }
             };
+
             self.deciding.truncate(enclosing);
             if let (Some(previous), Some(current)) = (earlier_steps.get(name), current.get(name)) {
                 step_reasons.extend(
@@ -292,10 +295,12 @@ impl Comparison<'_> {
                         .then_some(PlanReason::DefinitionChanged("condition")),
                 );
             }
+
             let reordered = reordered.get(name);
             step_reasons.extend(reordered.map(|value| PlanReason::WritersReordered(value.clone())));
             reasons.insert(node, step_reasons);
         }
+
         let is_partly = |node: &NodeNo| {
             reevaluated.contains(node)
                 || self
@@ -303,6 +308,7 @@ impl Comparison<'_> {
                     .partly_changed
                     .contains(&format!("{prefix}{}", section.name(*node)))
         };
+
         let sources = reasons
             .iter()
             .filter(|(node, step_reasons)| !step_reasons.is_empty() || is_partly(node));
@@ -312,6 +318,7 @@ impl Comparison<'_> {
         if differs {
             propagate_downstream(changed, number, sources, &mut reasons);
         }
+
         for (node, step_reasons) in reasons {
             // Branches whose names are numbers share a path.
             let path = format!("{prefix}{}", section.name(node));
@@ -363,6 +370,7 @@ impl Comparison<'_> {
         if ordered(previous, common.clone()) == ordered(current, common.clone()) {
             return BTreeMap::new();
         }
+
         let output_names = self.output_names.get_or_init(self.external.output_names);
         let mut writers: BTreeMap<&Arc<str>, Vec<&str>> = BTreeMap::new();
         for step in common {
@@ -375,6 +383,7 @@ impl Comparison<'_> {
                 writers.entry(value).or_default().push(step);
             }
         }
+
         writers
             .retain(|_, steps| ordered(previous, steps.clone()) != ordered(current, steps.clone()));
         let pairs = writers
@@ -442,6 +451,7 @@ impl Comparison<'_> {
             (_, Wait::Run { .. }) => (earlier != wait).then_some("child run"),
             _ => (earlier != wait).then_some("time to wait"),
         };
+
         // An approval was granted for all of the earlier values.
         let is_used =
             |name: &str| wait.is_approval() || wait.referenced_names().any(|it| it == name);
@@ -490,6 +500,7 @@ impl Comparison<'_> {
                 .find(|(key, _)| key == name)
                 .map(|(_, value)| value.clone())
         };
+
         let variables = names
             .into_iter()
             .filter(|name| value(&previous.env, name) != value(&current.env, name));
@@ -502,6 +513,7 @@ impl Comparison<'_> {
             {
                 return true;
             }
+
             // The items of an edited list are compared one by one.
             let is_list = Some(*name) == list;
             let decides = !is_list && self.deciding.contains(name);
@@ -512,6 +524,7 @@ impl Comparison<'_> {
                 (None, _) => !is_list,
             }
         };
+
         let parameters = self.external.parameters.iter().filter(affects_task);
         differences.extend(parameters.cloned().map(PlanReason::ParameterChanged));
         differences.extend(
@@ -531,6 +544,7 @@ impl Comparison<'_> {
         let CompositeMode::Map { items, body, .. } = mode else {
             return None;
         };
+
         // Any further list that has changed makes all items run again.
         let name = items
             .source_names()
@@ -568,6 +582,7 @@ impl Comparison<'_> {
                 sections.map(|(frame, body)| (earlier.frame_key(frame as u32, body), body)),
             );
         }
+
         let bodies = composite.sections();
         for (frame, body) in (0..).zip(&bodies) {
             let key = composite.frame_key(frame, *body);
@@ -582,6 +597,7 @@ impl Comparison<'_> {
             let prefix = format!("{}.", wildcard_path(&format!("{path}.{key}")));
             differs |= self.compare_sections(&prefix, previous, *body);
         }
+
         let earlier_bodies = earlier.map_or(0, |earlier| earlier.sections().len());
         differs |= earlier_bodies != bodies.len();
         // The items keep their results, but the map may end differently.
@@ -625,6 +641,7 @@ fn propagate_downstream(
             sources.push(node);
         }
     }
+
     while let Some(node) = sources.pop() {
         for target in section.edges(node).targets {
             if let Some(step_reasons) = reasons
@@ -707,6 +724,7 @@ fn steps_by_name(graph: &Graph, number: SectionNo) -> BTreeMap<&str, StepInfo<'_
             needs[target.0 as usize].push((kind, section.name(node)));
         }
     }
+
     let named = section
         .nodes()
         .zip(needs)

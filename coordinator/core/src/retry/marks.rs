@@ -88,6 +88,7 @@ impl MarkedSteps {
             outputs.sort_by(|a, b| a.0.cmp(&b.0));
             steps.insert(path.clone(), outputs);
         }
+
         match unused.first() {
             Some(name) => Err(MarkError::UnknownOutput {
                 name: (*name).clone(),
@@ -136,6 +137,7 @@ fn task_to_mark<'g>(
             MarkError::NoSuchStep { path }
         });
     };
+
     let declared = task.returns.iter().map(|it| &it.name);
     let names: Vec<_> = declared
         .filter(|it| !request.outputs.contains_key(*it))
@@ -165,6 +167,7 @@ fn parse(
     if kind.is_data() || text.len() > LARGE_VALUE_BYTES {
         return Err(not_inline());
     }
+
     let value = match kind {
         ParameterKind::Any => Some(kinds.parse(name, text)),
         kind => kind.parse(text),

@@ -216,6 +216,7 @@ impl<'a> RetryPlanner<'a> {
                 .as_ref()
                 .is_some_and(|changes| !changes.has_step(step.unwrap_or(path)))
         };
+
         if let Some(path) = self
             .selection
             .named()
@@ -225,6 +226,7 @@ impl<'a> RetryPlanner<'a> {
         {
             return Err(RetryError::NoSuchStep { path: path.clone() });
         }
+
         let rerun = plan::rerun_set(
             self.graph,
             &self.selection,
@@ -236,6 +238,7 @@ impl<'a> RetryPlanner<'a> {
         if is_empty && self.changes.is_none() {
             return Err(RetryError::NothingToRun);
         }
+
         let mut rerun = RerunSet {
             changes: self.changes,
             ..rerun.unwrap_or_default()
@@ -250,6 +253,7 @@ impl<'a> RetryPlanner<'a> {
                 .check_mark(path, &self.outcomes)
                 .map_err(RetryError::CannotMark)?;
         }
+
         let is_chosen = |path: &str| self.selection.covers(path) || self.marks.contains(path);
         for path in self
             .outcomes
@@ -258,6 +262,7 @@ impl<'a> RetryPlanner<'a> {
         {
             rerun.protect(path)?;
         }
+
         let outdated = rerun.first_outdated(self.graph, &self.outcomes);
         let source = self.source;
         let selection = self.selection;
@@ -287,6 +292,7 @@ fn is_handler(graph: &Graph, path: &str) -> bool {
             .iter()
             .any(|it| it == (EdgeKind::OnFailure, step.node))
     };
+
     graph
         .condition(step.section, step.node)
         .is_some_and(|it| it.finalizer.is_some())
@@ -312,6 +318,7 @@ impl RerunSet {
         if !has_failed && !outcomes.was_marked(step) {
             return Err(MarkError::NotFailed { path });
         }
+
         // The path might then stand for another item.
         let is_in_changed_frame = |changes: &GraphChanges| changes.is_in_changed_frame(step);
         if self.follows_selection(marks::parent(step))
@@ -339,6 +346,7 @@ impl RerunSet {
         if is_removed || !is_affected {
             return Ok(());
         }
+
         let is_in_changed_frame = |changes: &GraphChanges| changes.is_in_changed_frame(path);
         if self.follows_selection(path) || self.changes.as_ref().is_some_and(is_in_changed_frame) {
             return Err(RetryError::NotIdempotent { path: path.clone() });
@@ -363,6 +371,7 @@ impl RerunSet {
                 }
                 reasons = changes.reasons_for(&wildcard_path(path));
             }
+
             if reasons.is_empty() {
                 reasons.push(PlanReason::DependsOnRerun);
             }
@@ -461,6 +470,7 @@ impl RetryPlan {
             );
             self.summary.push_reused(&path, repeated.count.into());
         }
+
         // The labels can be derived from the map's list.
         repeated.labels.clear();
         let key = range_key(&repeated.composite, repeated.first_index);
@@ -509,6 +519,7 @@ impl RetryPlan {
         {
             return Ok(());
         }
+
         if node.status == NodeStatus::Cancelled && !node.attempts.is_empty() && !runs_again {
             node.status = NodeStatus::Failed;
             node.reason = MAY_HAVE_RUN.into();
@@ -519,6 +530,7 @@ impl RetryPlan {
             .outputs
             .iter()
             .any(|(name, _)| OutputKind::CacheStatus.matches(name));
+
         // A new run needs approvals, waits, children and marks of its own.
         let is_marked = node
             .outputs
@@ -530,6 +542,7 @@ impl RetryPlan {
         {
             return Ok(());
         }
+
         self.reused_count += u64::from(is_reused && node.status == NodeStatus::Succeeded);
         if is_reused {
             self.stored_results.extend(StoredResult::of_step(&node));
@@ -548,6 +561,7 @@ impl RetryPlan {
             node.outputs.clear();
             node.exported.clear();
         }
+
         if let Some(source) = &self.source {
             if !is_reused {
                 return Ok(());

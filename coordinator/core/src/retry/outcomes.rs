@@ -152,6 +152,7 @@ impl StepOutcomes {
         if self.non_idempotent.has_executed(node) {
             self.executed_non_idempotent.insert(node.path.clone());
         }
+
         let outcome = StepOutcome::of(node);
         if outcome == StepOutcome::Succeeded {
             return;

@@ -44,6 +44,7 @@ pub(super) fn rerun_set(
             paths.iter().map(String::as_str).collect(),
         ),
     };
+
     // The result of a marked step changes, as if it ran again.
     selected.extend(marks.paths().map(String::as_str));
     let mut search = RerunSearch {
@@ -86,6 +87,7 @@ impl RerunSearch<'_> {
                 // Only by name: the task must not be started twice automatically.
                 StepOutcome::Unknown | StepOutcome::Succeeded | StepOutcome::Skipped => false,
             };
+
             let is_changed = self
                 .changes
                 .is_some_and(|changes| changes.is_changed(&path));
@@ -97,14 +99,17 @@ impl RerunSearch<'_> {
                 }
                 _ => is_cause || is_selected,
             };
+
             if is_source {
                 sources.push(node);
             }
+
             // A composite with items to keep is only opened again.
             if is_selected || (is_cause && !matches!(section.kind(node), NodeKind::Composite(_))) {
                 rerun_nodes.insert(node);
             }
         }
+
         let has_sources = !sources.is_empty();
         // Finalizers come after everything that runs again.
         let finalizers = graph.conditions.iter().filter(|condition| {
@@ -117,6 +122,7 @@ impl RerunSearch<'_> {
             let targets = section.edges(node).targets.iter();
             sources.extend(targets.copied().filter(|target| reached.insert(*target)));
         }
+
         for node in reached {
             if !outcomes.is_executed_non_idempotent(&path(node)) {
                 rerun_nodes.insert(node);
@@ -124,6 +130,7 @@ impl RerunSearch<'_> {
                 self.rerun.protected.insert(path(node).into());
             }
         }
+
         let is_composite = |node: &NodeNo| matches!(section.kind(*node), NodeKind::Composite(_));
         self.rerun.reopens_composites |= rerun_nodes.iter().any(is_composite);
         self.rerun
@@ -145,6 +152,7 @@ impl RerunSearch<'_> {
         let is_changed = self
             .changes
             .is_some_and(|changes| changes.is_partly_changed(path));
+
         // Cancelled: some frames never started. Failed without frames: its parameter was missing.
         let mut is_source = is_changed
             || is_cause
@@ -177,12 +185,14 @@ impl RerunSearch<'_> {
                 (has_changes || !self.selected.is_empty())
                     && self.search_frame(body, &indices, Causes::Cancelled)
             };
+
             is_source |= runs_again;
             if runs_again && composite.is_loop() {
                 let first = self.rerun.loops.entry(path.into()).or_insert(frame);
                 *first = frame.min(*first);
             }
         }
+
         if let Some(reducer) = composite.reducer().filter(|_| is_source) {
             self.rerun
                 .paths

@@ -65,6 +65,7 @@ impl PlanSummary {
                 listed.push(reason.clone());
             }
         }
+
         let reason = match (node.status, rerun_set.contains(&node.path)) {
             _ if changes.is_in_changed_item(&node.path) => PlanReason::NewItem,
             (NodeStatus::Succeeded, false) => return instances.reused += 1,
@@ -121,6 +122,7 @@ impl PlanSummary {
             }
             (false, false) => (TaskAction::Run, because(PlanReason::NotReached)),
         };
+
         reasons.extend((instances.marked > 0).then_some(PlanReason::MarkedSucceeded));
         TaskPlan {
             path: path.to_owned(),

@@ -18,6 +18,7 @@ impl RunTurn<'_> {
         let is_final = !task.retry_on.is_empty()
             && !matches!(reason, ExitReason::Code(code) if task.retry_on.contains(&code));
         let failed = self.count_failure(row);
+
         // A finalizer of a stopped run has one attempt.
         let is_last = failed >= self.max_attempts(row)
             || is_final
@@ -89,6 +90,7 @@ impl RunTurn<'_> {
         if let Some(wait) = self.run.waits.get_mut(&row) {
             wait.next_poll = Some(self.entry.wall.plus(delay));
         }
+
         let node = self.run.nodes.get_mut(row);
         let old_status = node.status;
         node.status = NodeStatus::Waiting;

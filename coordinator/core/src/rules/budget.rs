@@ -141,6 +141,7 @@ impl RunTurn<'_> {
         if !self.has_room_for_items() {
             return;
         }
+
         let older = self
             .run
             .throttled_maps

@@ -99,6 +99,7 @@ impl RunTurn<'_> {
         if self.reuse_item_range(group) {
             return self.run.agenda.push(AgendaItem::OpenFrames { group });
         }
+
         let max_open_frames = self.max_open_frames(group);
         let row = self.run.groups.get(group);
         let is_map = self.run.composite(row).is_map();
@@ -115,6 +116,7 @@ impl RunTurn<'_> {
                 .map(|(start, end, next_cursor)| (row.next, start, end, next_cursor)),
             None => Some((row.next, 0, list.len() as u32, 0)),
         };
+
         let next_item = match next_item {
             Some(item) if self.reserve_frame(group) => Some(item),
             _ => None,
@@ -127,11 +129,13 @@ impl RunTurn<'_> {
             }
             return;
         };
+
         if item == row.next {
             row.next += 1;
         } else {
             row.retried.retain(|other| *other != item);
         }
+
         row.open += 1;
         row.cursor = next_cursor;
         let is_halted = row.is_halted;
@@ -153,6 +157,7 @@ impl RunTurn<'_> {
                 .flags
                 .set(FrameFlags::STOPPED);
         }
+
         if self.is_in_finalizer(node) {
             self.run
                 .frames
@@ -207,11 +212,13 @@ impl RunTurn<'_> {
                 self.run.nodes.get_mut(node).view = ValueView::default();
             }
         }
+
         self.run
             .free_frames
             .entry(section.0)
             .or_default()
             .push(frame);
+
         // A frame that stopped itself after a failure has failed; it was not cancelled.
         let is_failed = flags.has(FrameFlags::FAILED);
         let stopped_itself = is_failed && flags.has(FrameFlags::STOPPED) && self.run.stop.is_none();
@@ -224,6 +231,7 @@ impl RunTurn<'_> {
         if has_next_iteration {
             self.add_frame(group);
         }
+
         let row = self.run.groups.get_mut(group);
         if !row.is_opening && row.phase == Phase::Running {
             if row.next < row.count || !row.retried.is_empty() {
@@ -262,12 +270,14 @@ impl RunTurn<'_> {
         let costs = *self.run.graph.frame_costs(row.section);
         let has_succeeded =
             !row.flags.has(FrameFlags::FAILED) && !row.flags.has(FrameFlags::CANCELLED);
+
         // The plan of a retry has an entry for each step of such a frame.
         let plan_bytes = if has_succeeded {
             0
         } else {
             footprint::ENTRY * u64::from(length)
         };
+
         let group = self.run.groups.get_mut(row.group);
         group.has_results |= !result.is_empty();
         let mut block = None;
@@ -289,6 +299,7 @@ impl RunTurn<'_> {
             }
             block = is_equivalent.then_some(last.block);
         }
+
         let block = block.unwrap_or_else(|| {
             let block = self.run.ended_nodes.len() as u32;
             for node in first..first + length {
@@ -308,6 +319,7 @@ impl RunTurn<'_> {
         };
         let index = group.ranges.push(range);
         group.index_range(item, index);
+
         // Even if the block is shared, the run log has it once for each range.
         self.charge(footprint::RANGE + costs.record + plan_bytes + result_bytes);
     }
@@ -340,6 +352,7 @@ impl RunTurn<'_> {
         if dropped == 0 || row.is_truncated() {
             return;
         }
+
         row.cancelled += dropped;
         row.ended += dropped;
         // `next` stays where the composite was truncated; later frames are never opened.
@@ -367,12 +380,14 @@ impl RunTurn<'_> {
         let has_values = row.has_results
             || self.run.composite(row).allowance().is_some()
             || (makes_lists && !self.declared_lists(row.composite).is_empty());
+
         // A failed loop keeps the values of its earlier iterations.
         let publishes_values = match status {
             NodeStatus::Succeeded => true,
             NodeStatus::Failed => is_loop,
             _ => false,
         };
+
         if publishes_values && has_values {
             let row = self.run.groups.get_mut(group);
             row.phase = Phase::Merging;
@@ -472,6 +487,7 @@ fn initial_frames(
             let Some(items) = items.cloned() else {
                 return Ok(None);
             };
+
             let end = json_list::count(items.raw_json()).ok_or(EndReason::NotAList)?;
             let cursor = json_list::first_cursor(items.raw_json()).ok_or(EndReason::NotAList)?;
             InitialFrames {
@@ -545,6 +561,7 @@ fn choose_branch(value: &Value, branches: &[Branch], has_default: bool) -> Optio
         "null" => "None",
         _ => json,
     };
+
     let is_match = |branch: &Branch| [json, &bare, python].contains(&branch.name.as_str());
     let index = branches[..last].iter().position(is_match);
     index
@@ -565,6 +582,7 @@ impl RunTurn<'_> {
         else {
             return false;
         };
+
         let is_true = |name: &String| {
             scope::find_at_end(self.run, frame, name)
                 .is_some_and(|value| with_views(&value).raw_json() == "true")
@@ -601,6 +619,7 @@ impl RunTurn<'_> {
         if !self.run.composite(group).is_loop() {
             return row.result.clone();
         }
+
         let mut result = group.initial_values(row.item, true);
         row.result.for_each(&mut |name, rank, value| {
             // A name that is list-valued in one iteration is list-valued for the whole loop.

@@ -20,6 +20,7 @@ impl RunTurn<'_> {
         if !self.run.graph.has_fail_fast || row.flags.has(FrameFlags::STOPPED) {
             return;
         }
+
         let section = row.section;
         let group = row.group;
         let remaining = row.remaining_nodes;
@@ -48,6 +49,7 @@ impl RunTurn<'_> {
         if group == NONE || self.run.groups.get(group).is_reducer(item) {
             return false;
         }
+
         let composite = graph.graph.composite(self.run.groups.get(group).composite);
         let Some(allowance) = composite.allowance() else {
             return false;
@@ -85,10 +87,12 @@ impl RunTurn<'_> {
         if self.run.stop.is_some() && !self.is_exempt_from_stop(node) {
             return;
         }
+
         let row = self.run.groups.get_mut(group);
         if std::mem::replace(&mut row.is_halted, true) {
             return;
         }
+
         // Frames may have results of an earlier generation to reuse, so they are still opened.
         if !self.run.may_reuse_results() {
             self.truncate_group(group);
@@ -128,6 +132,7 @@ impl RunTurn<'_> {
                 return;
             }
         }
+
         let row = self.run.groups.get(group);
         if row.all_ended() && !row.is_opening {
             self.run.agenda.push(AgendaItem::GroupEnded { group });
@@ -139,6 +144,7 @@ impl RunTurn<'_> {
         let first = row.first_row;
         let length = self.run.section(frame).len();
         let flags = row.flags;
+
         // The rows may have been reused by a later frame.
         if flags.has(FrameFlags::FREE) || !flags.has(FrameFlags::STOPPED) {
             return;
@@ -151,6 +157,7 @@ impl RunTurn<'_> {
                     .agenda
                     .push(AgendaItem::HaltNodes { frame, from: no });
             }
+
             let node = self.run.nodes.get(first + no);
             let is_active = match node.status {
                 NodeStatus::Waiting => {
@@ -159,6 +166,7 @@ impl RunTurn<'_> {
                 NodeStatus::Ready | NodeStatus::Leased => true,
                 _ => false,
             };
+
             if is_active && !self.is_exempt_from_stop(first + no) {
                 self.units += 1;
                 self.run.agenda.push(AgendaItem::HaltNodes {

@@ -49,6 +49,7 @@ fn search(
             }
         }
     }
+
     let mut causes = BTreeSet::new();
     let mut visited = BTreeSet::new();
     let mut stack = fail_nodes.to_vec();

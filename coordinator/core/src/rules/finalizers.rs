@@ -66,12 +66,14 @@ impl RunTurn<'_> {
         let Some(finalizers) = graph.finalizers.get(&section) else {
             return;
         };
+
         if from == 0 {
             let has_failed = self.has_failed_before_finalizers(frame);
             let row = self.run.frames.get_mut(frame);
             if has_failed {
                 row.flags.set(FrameFlags::FAILED_BEFORE_FINALIZERS);
             }
+
             let first = row.first_row;
             let mut result = row.result.clone();
             // Like failure handlers, finalizers see the files of failed steps.
@@ -81,6 +83,7 @@ impl RunTurn<'_> {
                     result = result.join(&node.view);
                 }
             }
+
             self.charge(footprint::of_new_view(&result));
             for node in &finalizers.nodes {
                 self.run
@@ -95,6 +98,7 @@ impl RunTurn<'_> {
                 }
             }
         }
+
         let Some(node) = finalizers.nodes.get(from as usize) else {
             return;
         };
@@ -104,6 +108,7 @@ impl RunTurn<'_> {
         });
         let row = self.run.frames.get(frame).row(*node);
         let waiting = self.run.nodes.get(row);
+
         // An earlier finalizer may have ended the last edge and already started it.
         let has_started =
             waiting.status != NodeStatus::Waiting || waiting.flags.has(NodeFlags::DECIDING);
@@ -133,6 +138,7 @@ impl RunTurn<'_> {
                 _ => node.end_reason.is_bypassed() && leads_to_fail(EdgeKind::Next),
             }
         };
+
         let is_finalizer = |no| self.run.finalizer(row.row(no)).is_some();
         section
             .nodes()
@@ -170,6 +176,7 @@ impl RunTurn<'_> {
             let group = self.run.groups.get(frame_row.group);
             return !group.is_halted && self.runs_after_stop(group.node);
         }
+
         let Some(finalizer) = self.run.finalizer(row) else {
             return false;
         };

@@ -59,6 +59,7 @@ impl RunTurn<'_> {
                 self.run.frames.push(row)
             }
         };
+
         self.run
             .agenda
             .push(AgendaItem::StartFrame { frame, from: 0 });
@@ -91,6 +92,7 @@ impl RunTurn<'_> {
             if scanned % self.ruleset.edges_per_unit == 0 {
                 self.units += 1;
             }
+
             if rows.incoming(no) == 0 && self.may_proceed(first + no.0) {
                 let is_head = rows.is_head(no);
                 let only_enqueues = is_head
@@ -103,6 +105,7 @@ impl RunTurn<'_> {
                         from: cursor,
                     });
                 }
+
                 if is_head {
                     self.run_node(first + no.0);
                 } else {
@@ -113,11 +116,13 @@ impl RunTurn<'_> {
                         NONE,
                     );
                 }
+
                 if !only_enqueues {
                     return;
                 }
                 self.units += 1;
             }
+
             if self.units >= unit_limit && cursor < length {
                 self.run.agenda.push(AgendaItem::StartFrame {
                     frame,
@@ -144,6 +149,7 @@ impl RunTurn<'_> {
             None if is_failed => RunStatus::Failed,
             None => RunStatus::Succeeded,
         };
+
         self.run.status = status;
         self.run.ended = Some(self.entry.wall);
         self.run.last_index = self.entry.index;
@@ -151,6 +157,7 @@ impl RunTurn<'_> {
             self.timers
                 .remove(std::mem::replace(&mut self.run.time_limit_timer, NONE));
         }
+
         // An unfinished sweep would find nothing more to stop.
         self.run.agenda.clear();
         self.touch();

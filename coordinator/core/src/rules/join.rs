@@ -44,6 +44,7 @@ impl RunTurn<'_> {
             let Some(&target) = edges.targets.get(edge as usize) else {
                 return;
             };
+
             let kind = edges.kinds[edge as usize];
             let is_last = edge as usize + 1 == edges.targets.len();
             let incoming = section.incoming(target);
@@ -56,6 +57,7 @@ impl RunTurn<'_> {
             if target_kind == NodeKind::Fail && is_reached && self.run.graph.has_fail_fast {
                 self.mark_failing(self.run.nodes.get(row).frame);
             }
+
             if self.run.nodes.get(first + target.0).ended_edges == incoming
                 && self.may_proceed(first + target.0)
             {
@@ -71,12 +73,14 @@ impl RunTurn<'_> {
                         .agenda
                         .push(AgendaItem::EndEdges { node: row, edge });
                 }
+
                 self.apply_join(first + target.0, join);
                 if !only_enqueues {
                     return;
                 }
                 self.units += 1;
             }
+
             if is_last {
                 return;
             }
@@ -163,6 +167,7 @@ impl RunTurn<'_> {
         if let Some(record) = self.reusable_record(row) {
             return self.reuse(row, &record);
         }
+
         // A composite of a retried run may contain results to reuse.
         let may_reuse = self.run.may_reuse_results()
             && !matches!(self.run.kind(row), NodeKind::Task(_) | NodeKind::Wait(_));
@@ -186,6 +191,7 @@ impl RunTurn<'_> {
         if self.run.stop.is_some() {
             self.set_finalizer_timer(row);
         }
+
         match self.run.kind(row) {
             NodeKind::Task(_) => {
                 self.start_polling(row);
@@ -212,6 +218,7 @@ impl RunTurn<'_> {
         let Some(task) = self.run.task_of(row) else {
             unreachable!("only a task waits for a worker")
         };
+
         *self.ready_sequence += 1;
         let queue = self.run.queue_index(row, task);
         self.run.enqueue(queue, row);

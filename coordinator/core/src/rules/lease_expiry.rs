@@ -86,6 +86,7 @@ impl RunTurn<'_> {
             };
             self.add_lost_attempt(row, fence, lease, status);
         }
+
         match next {
             AfterExpiry::Ready => self.make_ready(row),
             AfterExpiry::Backoff(wait) => self.back_off(row, wait),
@@ -115,6 +116,7 @@ impl RunTurn<'_> {
             };
             return AfterExpiry::End(NodeStatus::Cancelled, reason);
         }
+
         if guarantees.at_most_once && expiry.had_started() {
             return AfterExpiry::End(NodeStatus::Failed, EndReason::OutcomeUnknown);
         }
@@ -126,6 +128,7 @@ impl RunTurn<'_> {
         if u32::from(node.crashes) >= self.ruleset.isolate_after {
             node.flags.set(NodeFlags::ISOLATED);
         }
+
         match expiry {
             LeaseExpiry::Returned {
                 backs_off: true, ..
@@ -184,6 +187,7 @@ impl RunTurn<'_> {
             previous = if count == 1 { trial.previous } else { previous };
             index = trial.previous;
         }
+
         if count == self.ruleset.lost_attempts {
             *self.run.trials.get_mut(last) = TrialRow { previous, ..lost };
         } else {

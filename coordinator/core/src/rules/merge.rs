@@ -33,6 +33,7 @@ impl RunTurn<'_> {
         } else {
             Vec::new()
         };
+
         let count = row.count;
         let mut merged = 0;
         while self.run.groups.get(group).merge.next < count {
@@ -58,11 +59,13 @@ impl RunTurn<'_> {
             // The value has the same type regardless of which items ran.
             merged.is_list = true;
         }
+
         let failures_as = graph.graph.composite(composite).allowance();
         let failures_as = failures_as.map(|allowance| Arc::from(allowance.failures_as.as_str()));
         if let Some(name) = &failures_as {
             names.remove::<Arc<str>>(name);
         }
+
         let is_reduced = makes_lists && graph.graph.composite(composite).reducer().is_some();
         let (section, no) = self.run.locate(node);
         let rank = self.run.rank(section, no);
@@ -78,6 +81,7 @@ impl RunTurn<'_> {
                 return self.reduce(group, &outputs, inputs);
             }
         }
+
         if let Some(name) = &failures_as {
             let list = self
                 .run
@@ -87,6 +91,7 @@ impl RunTurn<'_> {
             self.charge(footprint::of_value(name, &list));
             outputs = outputs.with(name, rank_of(rank, OutputSource::File), list);
         }
+
         self.run.groups.get_mut(group).outputs = outputs.clone();
         let (status, reason) = self.run.final_status(self.run.groups.get(group));
         self.publish_outputs(node, outputs);
@@ -132,6 +137,7 @@ fn reducer_inputs(graph: &Graph, merged: &ValueView) -> ValueView {
     if excluded.is_empty() {
         return merged.clone();
     }
+
     let mut inputs = ValueView::default();
     merged.for_each(&mut |name, rank, value| {
         if !excluded.contains(&&**name) {
@@ -180,6 +186,7 @@ impl GroupRow {
         if is_empty {
             return 0;
         }
+
         let index = *self.range_by_item.get(item);
         // The merged result can be dropped, because the item's trials hold its outputs.
         let result = std::mem::take(&mut self.ranges.get_mut(index).result);
@@ -192,6 +199,7 @@ impl GroupRow {
             } else if OutputKind::File.matches(name) {
                 copied += value.raw_json().len();
             }
+
             let merged = self
                 .merge
                 .names

@@ -85,6 +85,7 @@ impl RunTurn<'_> {
                     self.start_next_finalizer(frame, from)
                 }
             }
+
             if self.run.agenda.is_empty() {
                 self.resume_throttled_map();
             }
@@ -103,6 +104,7 @@ impl RunTurn<'_> {
                 self.run.agenda.push(AgendaItem::Sweep { row });
                 return;
             }
+
             scanned += 1;
             let node = self.run.nodes.get(row);
             let is_open = !self.run.frames.get(node.frame).is_free();
@@ -113,6 +115,7 @@ impl RunTurn<'_> {
                 }
                 _ => false,
             };
+
             let is_active = is_open && (is_waiting || node.status == NodeStatus::Leased);
             row += 1;
             if is_active && self.runs_after_stop(row - 1) {
@@ -124,6 +127,7 @@ impl RunTurn<'_> {
                 return self.stop_node(row - 1);
             }
         }
+
         if !self.run.graph.finalizers.is_empty() {
             // Finalizers may be scheduled from now on.
             self.touch();
@@ -147,12 +151,14 @@ impl RunTurn<'_> {
         if self.run.graph.graph.section(section).kind(no).is_terminal() {
             return;
         }
+
         let is_reused = node.end_reason == EndReason::Reused;
         let attempt = match to {
             NodeStatus::Skipped => 0,
             NodeStatus::Failed => u32::from(node.failed_attempts),
             _ => u32::from(node.failed_attempts) + 1,
         };
+
         let earlier_attempts = self.run.earlier_attempts(row);
         let event = RunEvent::Node {
             run: self.run.number,
@@ -167,6 +173,7 @@ impl RunTurn<'_> {
         if !is_reused {
             self.out.effects.push(Effect::Event(event));
         }
+
         let group = frame.group;
         self.update_counts(group, |counts| {
             *counter_for(counts, from) -= 1;

@@ -49,6 +49,7 @@ impl RunTurn<'_> {
         if status == NodeStatus::Cancelled || reason == EndReason::FailFast {
             frame.flags.set(FrameFlags::CANCELLED);
         }
+
         let has_handler = self.run.graph.graph.section(section).has_on_failure(no);
         if status == NodeStatus::Failed && !has_handler {
             self.mark_failing(frame_no);
@@ -88,6 +89,7 @@ impl RunTurn<'_> {
         } else {
             self.stop_waiting(row);
         }
+
         let number = self.run.nodes.get(row).failed_attempts + 1;
         let view = self.charged_attempt_view(row);
         let status = match outcome.status {
@@ -95,6 +97,7 @@ impl RunTurn<'_> {
             TrialStatus::Failed(_) => AttemptStatus::Failed,
             TrialStatus::Cancelled => AttemptStatus::Cancelled,
         };
+
         let reason = match outcome.status {
             TrialStatus::Failed(reason) => Some(reason),
             TrialStatus::Succeeded | TrialStatus::Cancelled => None,
@@ -115,6 +118,7 @@ impl RunTurn<'_> {
                 self.publish_files(row, outputs);
             }
         }
+
         let usage = outcome.usage.map(Box::new);
         let is_empty = outputs.is_empty() && outcome.log.is_none() && outcome.last_lines.is_empty();
         let details = (!is_empty).then(|| {

@@ -48,9 +48,11 @@ impl RunRow {
             if self.composite_at(first + no.0).is_none() || node.link == NONE {
                 return Err(NOT_FOUND);
             }
+
             let group = self.groups.get(node.link);
             let composite = self.composite(group);
             let frames = composite.frames_with_key(key);
+
             // A composite runs only one of the sections that were generated for it.
             let frame = frames
                 .iter()
@@ -80,16 +82,19 @@ impl RunRow {
         if self.graph.has_fail_fast {
             return Err("the pipeline has `fail_fast`, which stops other steps".to_owned());
         }
+
         let counts = match target {
             RestartTarget::Step(row) => self.check_step(row)?,
             RestartTarget::Item { group, item } => self.check_item(group, item)?,
         };
+
         // A cancel opens all items but not the composites in them, whose results would be lost.
         if counts.succeeded > 0 && self.has_nested_composites(target) {
             return Err(
                 "a nested map, branch or section has results that would be discarded".to_owned(),
             );
         }
+
         let steps = counts.total();
         if steps > u64::from(max_steps) {
             return Err(format!(
@@ -121,6 +126,7 @@ impl RunRow {
         if node.status != NodeStatus::Failed {
             return Err("the step has not failed".to_owned());
         }
+
         let frame = self.frames.get(node.frame);
         if frame.remaining_steps == 0 && self.graph.finalizers.contains_key(&frame.section) {
             return Err("the final steps of its section have already started".to_owned());
@@ -137,6 +143,7 @@ impl RunRow {
             let path = format_step_path(&path);
             return Err(format!("the failure has already started {path}"));
         }
+
         let has_frames = matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;
         let group = has_frames.then(|| self.groups.get(node.link));
         match group {
@@ -195,6 +202,7 @@ impl RunRow {
         let Some(range) = group.range_starting_at(item) else {
             return counts;
         };
+
         let section = self.graph.graph.section(self.body(group, item));
         for no in section
             .nodes()
@@ -224,6 +232,7 @@ impl RunTurn<'_> {
         for row in downstream.iter() {
             self.reset_node(*row);
         }
+
         let section = self.run.section(frame);
         let first = self.run.frames.get(frame).first_row;
         let has_failed = section
@@ -257,6 +266,7 @@ impl RunTurn<'_> {
         if !old_status.has_ended() {
             return;
         }
+
         let is_counted = self.run.blocks_finalizers(row);
         let frame_row = self.run.frames.get_mut(frame);
         frame_row.remaining_nodes += 1;
@@ -287,6 +297,7 @@ impl RunTurn<'_> {
         if !std::mem::replace(&mut row.is_opening, true) {
             self.run.agenda.push(AgendaItem::OpenFrames { group });
         }
+
         self.update_counts(group, |counts| {
             *counts -= nested_counts;
             counts.waiting += steps;

@@ -43,10 +43,12 @@ impl RunTurn<'_> {
         {
             return false;
         }
+
         let Some(repeated) = imported.range_containing(&self.run.composite_path(group), next)
         else {
             return false;
         };
+
         // A range says that all steps have succeeded, but not that the items have.
         if may_fail_without_failed_step(self.run.graph.graph.section(row.body)) {
             return false;
@@ -62,6 +64,7 @@ impl RunTurn<'_> {
             };
             cursor = next_cursor;
         }
+
         let block = self.run.ended_nodes.len() as u32;
         let ended = self.entry.index.0;
         let graph = self.run.graph.clone();
@@ -72,6 +75,7 @@ impl RunTurn<'_> {
             } else {
                 (NodeStatus::Succeeded, EndReason::Reused)
             };
+
             let cause = NONE;
             let trials = NONE;
             let group = NONE;
@@ -84,6 +88,7 @@ impl RunTurn<'_> {
                 ended_at: ended,
             });
         }
+
         let is_distinct = false;
         let result = ValueView::default();
         let range = ItemRange {

@@ -43,6 +43,7 @@ impl RunTurn<'_> {
             self.add_staging_failure(lease, &format!("staging failed {failures} times: {reason}"));
             return AfterExpiry::End(NodeStatus::Failed, EndReason::Normal);
         }
+
         let growth = WAIT_GROWTH_FACTOR.saturating_pow(failures - 1);
         let max_wait = Span(self.ruleset.other_worker_timeout.0.saturating_mul(growth));
         self.avoid(lease.node, lease.worker, max_wait);

@@ -59,6 +59,7 @@ impl RunTurn<'_> {
         let graph = self.run.graph.clone();
         let wait = graph.graph.wait(number);
         let context = &self.run.context.fields;
+
         // These runs neither follow the clock nor have effects on other pipelines.
         if !wait.is_approval() && (context.is_mocked() || context.reproduction.is_some()) {
             let kind = if context.is_mocked() {
@@ -68,6 +69,7 @@ impl RunTurn<'_> {
             };
             return self.finish_wait(row, NodeStatus::Succeeded, format!("left out of {kind}"));
         }
+
         if matches!(wait, Wait::Run { .. }) && self.run.depth() >= CHILD_DEPTH_MAX {
             let reason = format!("runs cannot be nested more than {CHILD_DEPTH_MAX} levels deep");
             return self.finish_wait(row, NodeStatus::Failed, reason);
@@ -81,10 +83,12 @@ impl RunTurn<'_> {
         {
             self.set_wait_timer(row, *span);
         }
+
         if wait.is_approval() {
             return self.await_approval(row);
         }
         self.request_decision(row);
+
         // A time and a child are reported once they are known.
         if matches!(wait, Wait::Duration(_)) {
             self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
@@ -205,6 +209,7 @@ impl RunTurn<'_> {
         if let Some(reason) = self.poll_timeout_reason(row) {
             return self.finish_wait(row, NodeStatus::Failed, reason);
         }
+
         // Losses of workers during days of polling must not add up to a crash loop.
         let node = self.run.nodes.get_mut(row);
         node.crashes = 0;
@@ -251,6 +256,7 @@ impl RunTurn<'_> {
                 timers.rows.get(timer).deadline.0.saturating_sub(now.0),
             ))
         };
+
         for row in self.run.waits.keys().copied().collect::<Vec<_>>() {
             let node = self.run.nodes.get(row);
             let backoff = node.flags.has(NodeFlags::BACKOFF).then_some(node.link);

@@ -91,6 +91,7 @@ impl<T: Clone, const ROWS: usize> Column<T, ROWS> {
                 remaining -= ROWS;
                 continue;
             }
+
             if filled == 0 {
                 self.pages.push(Page::Owned(Vec::new()));
             }
@@ -216,6 +217,7 @@ mod tests {
             frozen.iter().copied().collect::<Vec<_>>(),
             (0..10).collect::<Vec<_>>()
         );
+
         let expected = [
             0, 1, 2, 3, 4, 50, 6, 7, 8, 9, 10, 7, 7, 70, 7, 7, 7, 7, 7, 7,
         ];

@@ -101,6 +101,7 @@ mod tests {
                 fifo.pop();
                 first = next.min(first + 1);
             }
+
             assert_eq!(rows(&frozen), before, "round {round}");
             assert_eq!(
                 rows(&fifo),

@@ -88,6 +88,7 @@ pub(crate) fn add_frame_costs(graph: &Graph, costs: &mut Vec<FrameCosts>) {
                 }
                 _ => {}
             }
+
             if let Some(condition) = graph.condition(number, node) {
                 frame.rows += PENDING_NODE + condition.when.as_ref().map_or(0, String::len) as u64;
                 for step in &condition.referenced_steps {
@@ -125,6 +126,7 @@ pub(crate) fn of_derived_tables(graph: &Graph, depth: usize) -> u64 {
         let parents = std::iter::successors(section.parent(), |(parent, _)| {
             graph.section(*parent).parent()
         });
+
         // Each map around a task lists the names that the task returns.
         let maps = (depth + parents.count()) as u64;
         if maps == 0 {

@@ -140,6 +140,7 @@ impl SharedGraph {
                 ruleset.generated_steps
             ));
         }
+
         // All tasks mask all secrets, so a new one makes each of them larger.
         let mut secrets = self.secrets.clone();
         let first_changed = if secrets.add(&section.tasks) {
@@ -147,6 +148,7 @@ impl SharedGraph {
         } else {
             self.tasks.len()
         };
+
         let changed = self.tasks.len() + section.tasks.len() - first_changed;
         let generated_bytes =
             self.generated_bytes + bytes + changed as u64 * secrets.bytes() as u64;
@@ -169,6 +171,7 @@ impl SharedGraph {
         if kinds.iter().next().is_some() {
             Arc::make_mut(&mut self.parameter_kinds).append(kinds);
         }
+
         self.has_fail_fast |= fails_fast;
         self.secrets = secrets;
         self.generated_bytes = generated_bytes;
@@ -202,6 +205,7 @@ impl SharedGraph {
                 }
             }
         }
+
         let known = graph
             .conditions
             .partition_point(|it| (it.section.0 as usize) < first);

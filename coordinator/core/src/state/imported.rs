@@ -68,6 +68,7 @@ impl ImportedSteps {
         let key = range_key(composite, item);
         let up_to = (Bound::Unbounded, Bound::Included(&*key));
         let (first, record) = self.records.range::<str, _>(up_to).next_back()?;
+
         // For most steps the preceding record is no such range; avoid decoding it.
         if !first.starts_with(&key[..key.len() - ITEM_DIGITS]) {
             return None;

@@ -279,6 +279,7 @@ impl RunTable {
             }
             None => self.slots.push(Some(Box::new(run))),
         };
+
         self.by_number.insert(number, slot);
         self.by_id[&namespace].insert(id, RunLocation::Live(slot));
         self.graphs.insert(graph.0, graph.1);
@@ -365,6 +366,7 @@ impl RunTable {
                 self.by_id[namespace].insert(summary.run_id.clone(), RunLocation::Archived(row));
             }
         }
+
         for (slot, run) in (0..).zip(self.slots.iter()) {
             if let Some(run) = run {
                 self.by_number.insert(run.number, slot);

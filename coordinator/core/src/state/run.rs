@@ -388,6 +388,7 @@ impl RunRow {
             NONE => self.queues[queue].head = next,
             previous => self.nodes.get_mut(previous).link = next,
         }
+
         match next {
             NONE => self.queues[queue].tail = previous,
             next => self.nodes.get_mut(next).back_link = previous,

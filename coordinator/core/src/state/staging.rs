@@ -73,6 +73,7 @@ impl Staging {
                 .checked_sub(needed)
                 .ok_or(ChunkError::Full { needed })?;
         }
+
         let blob = self
             .payloads
             .entry(digest)
@@ -85,6 +86,7 @@ impl Staging {
         if offset > blob.received || end > blob.total || (part, total) != (blob.part, blob.total) {
             return Err(ChunkError::Gap);
         }
+
         bytes.drain(..(blob.received - offset) as usize);
         let added = blob.add(bytes, level, room);
         if added.is_err() {
@@ -236,6 +238,7 @@ impl StagedPayload {
             }),
             _ => Ok(()),
         };
+
         self.received += bytes.len() as u64;
         match result {
             Ok(()) => {}
@@ -245,6 +248,7 @@ impl StagedPayload {
             }
             Err(error) => self.reject(&error),
         }
+
         if self.phase != StagingPhase::Receiving {
             return Ok(());
         }

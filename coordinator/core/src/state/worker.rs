@@ -171,6 +171,7 @@ impl WorkerRow {
             row.next = 0;
             row.is_charged = is_charged;
         }
+
         match leases.get_mut(Fence(previous)) {
             Some(row) if previous != 0 => row.next = fence.0,
             _ => self.first_lease = fence.0,
@@ -205,6 +206,7 @@ impl WorkerRow {
             Some(row) if previous != 0 => row.next = next,
             _ => self.first_lease = next,
         }
+
         match leases.get_mut(Fence(next)) {
             Some(row) if next != 0 => row.previous = previous,
             _ => self.last_lease = previous,
@@ -214,6 +216,7 @@ impl WorkerRow {
         if self.first_prefetched == fence.0 {
             self.first_prefetched = next;
         }
+
         if is_charged {
             let class = &classes[class as usize];
             self.charged -= 1;
@@ -248,6 +251,7 @@ impl WorkerRow {
         self.used_resources.clear();
         let mut fence = Fence(self.first_lease);
         let mut previous = 0;
+
         // In a corrupt snapshot, the list may contain a cycle.
         while fence.0 != 0
             && let Some(lease) = leases.get(fence)

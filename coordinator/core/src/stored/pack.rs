@@ -104,6 +104,7 @@ impl<'a> Writer<'a> {
             self.buffer.extend_from_slice(text.as_bytes());
             return;
         }
+
         let next = self.texts.len() as u32;
         let id = *self.texts.entry(text.as_ptr() as usize).or_insert(next);
         if id != next {
@@ -192,6 +193,7 @@ impl<'a> Reader<'a> {
         let Some((&[a, b, c, d, is_last], rest)) = body.split_first_chunk() else {
             return Err(RestoreError::Malformed("a chunk without a header"));
         };
+
         let found = u32::from_le_bytes([a, b, c, d]);
         if found != self.chunks {
             return Err(RestoreError::OutOfOrder {
@@ -199,6 +201,7 @@ impl<'a> Reader<'a> {
                 found,
             });
         }
+
         self.chunks += 1;
         self.is_last = is_last != 0;
         self.position = self.chunk.len() - rest.len();
@@ -264,6 +267,7 @@ impl<'a> Reader<'a> {
                 "a reference to an undefined string",
             ));
         };
+
         let text: Arc<str> = String::from_utf8(self.read_exact(length)?)
             .map_err(|_| RestoreError::Malformed("a string that is not valid UTF-8"))?
             .into();
@@ -293,6 +297,7 @@ impl Pack for ValueView {
         else {
             return writer.varint(0);
         };
+
         if let Some(id) = writer.views.get(&identity) {
             let id = u64::from(*id);
             return writer.varint(id + 2);

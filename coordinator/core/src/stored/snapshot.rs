@@ -139,6 +139,7 @@ impl State {
         for worker in &mut self.workers.rows {
             worker.recount(&self.leases, &self.scheduler.classes);
         }
+
         self.timers.rebuild_indexes();
         for staging in self.staging.values_mut() {
             staging.rebuild_assemblers();

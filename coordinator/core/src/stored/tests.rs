@@ -97,6 +97,7 @@ fn batch_with_all_commands() -> CommandBatch {
         let grants = Grants::new(Role::Operator, &NamespaceSet::single(named("ml")));
         commands.push(Command::Continue.on_behalf_of(&Authorization { principal, grants }));
     }
+
     CommandBatch {
         term: Term(3),
         at: LogTime(1_000_000),
@@ -127,6 +128,7 @@ fn team_commands() -> Vec<Command> {
         reason: "r".into(),
         count: 2,
     };
+
     namespaces
         .into_iter()
         .map(|(name, change)| Command::Namespace {
@@ -168,6 +170,7 @@ fn member_changes() -> Vec<MemberChange> {
         name: "root".into(),
         grants: grants.clone(),
     };
+
     let token = |id| NewToken {
         id: TokenId(id),
         expires_at: WALL.plus(Span::from_secs(3_600)),
@@ -185,6 +188,7 @@ fn member_changes() -> Vec<MemberChange> {
             max_uses,
         })
     };
+
     let sign_in = |id| MemberChange::SignIn {
         new_id: MemberId(5),
         name: "eva".into(),
@@ -195,6 +199,7 @@ fn member_changes() -> Vec<MemberChange> {
         grants: Grants::new(Role::Viewer, &ml()),
         token: token(id),
     };
+
     vec![
         invite(1, "anna", Role::Submitter, Some(1)),
         invite(2, "ci", Role::Operator, None),
@@ -301,6 +306,7 @@ fn run_commands() -> Vec<Command> {
             bytes: vec![0, 255],
         });
     }
+
     for decision in [
         NodeDecision::True,
         NodeDecision::Approval(ApprovalDecision {
@@ -375,6 +381,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             }),
         })
     };
+
     let mut changes = vec![
         activate(NewVersion::Deployed(PipelineVersion {
             number: 2,
@@ -433,6 +440,7 @@ fn pipeline_changes() -> Vec<PipelineChange> {
         };
         changes.push(PipelineChange::CreateBackfill { request, plan });
     }
+
     let states = [
         BackfillState::Running,
         BackfillState::Paused,
@@ -648,6 +656,7 @@ fn busy_harness() -> Harness {
         replies.iter().all(|reply| *reply == Reply::Done),
         "{replies:?}"
     );
+
     // The teams compete for slots by weight. The second run of `ml` waits for its run quota, and
     // the steps of `etl` for its CPU quota.
     harness.configure("etl", &[NamespaceSetting::CpuMillis(Some(1_000))]);
@@ -700,12 +709,14 @@ fn entries_and_snapshots_of_the_next_level_are_refused() {
         found: next,
         max_version: next - 1,
     };
+
     let mut entry = Vec::new();
     encode_batch(&batch_with_all_commands(), &mut entry);
     assert_eq!(
         decode_batch(&raised(EnvelopeKind::Batch, &entry)),
         Err(newer(EnvelopeKind::Batch).into())
     );
+
     let chunk = raised(EnvelopeKind::SnapshotChunk, &snapshot(&mut State::new()));
     let refused = RestoreError::Envelope(newer(EnvelopeKind::SnapshotChunk));
     assert_eq!(State::restore([chunk]).err(), Some(refused));
@@ -762,6 +773,7 @@ fn the_outcome_of_a_small_trial_is_small() {
         encode_batch(&batch, &mut bytes);
         bytes.len() as u64
     };
+
     let bytes_per_outcome = (size(200) - size(100)) / 100;
     assert!(
         bytes_per_outcome <= 24,
@@ -806,6 +818,7 @@ fn corrupt_or_incomplete_data_is_refused() {
         };
         state.apply(position, batch, &mut Default::default());
     }
+
     let write = |chunk: &[u8]| {
         chunks.push(chunk.to_vec());
         Ok(())
@@ -817,17 +830,20 @@ fn corrupt_or_incomplete_data_is_refused() {
         .expect("writing to memory cannot fail");
     assert!(chunks.len() > 3 && chunks.iter().all(|chunk| chunk.len() <= 1 << 20));
     assert!(State::restore(&chunks).is_ok());
+
     let short = chunks.len() - 1;
     assert_eq!(
         State::restore(&chunks[..short]).err(),
         Some(RestoreError::Truncated)
     );
+
     let order = Some(RestoreError::OutOfOrder {
         expected: 1,
         found: 2,
     });
     chunks.remove(1);
     assert_eq!(State::restore(&chunks).err(), order);
+
     chunks[0][30] ^= 1;
     assert!(matches!(
         State::restore(&chunks).err(),
@@ -866,6 +882,7 @@ fn an_excessively_deep_view_is_refused() {
         let mut next = || chunk.take();
         <ValueView as pack::Pack>::unpack(&mut pack::Reader::new(&mut next)).map(|_| ())
     };
+
     assert_eq!(read(100), Ok(()));
     assert_eq!(
         read(100_000),

@@ -128,6 +128,7 @@ fn a_failure_keeps_its_details_after_the_archive_and_under_a_new_leader() {
     let AlertSubject::Ended { failures, .. } = &alert.subject else {
         panic!("{alert:?}")
     };
+
     assert_eq!((*event, &*failures.error), (AlertEvent::Failure, "exit 1"));
     assert_eq!(failures.steps, ["each.1.load"]);
     assert_eq!(events(&mut harness), []);
@@ -231,6 +232,7 @@ fn a_success_after_a_failure_is_one_recovery() {
         submit_deployed(&mut harness, id, &pipeline, None);
         harness.run_to_end(failing, &[]);
     }
+
     let expected = [
         AlertEvent::Failure,
         AlertEvent::Recovery,
@@ -264,6 +266,7 @@ fn a_full_outbox_drops_the_oldest_alert_of_the_longest_queue() {
     for _ in 0..5 {
         harness.submit(&graph(&[approval("ok")]), &[]);
     }
+
     let pending = harness.state.alerts().pending_after(0);
     assert_eq!(
         pending.iter().map(|it| it.number).collect::<Vec<_>>(),

@@ -59,6 +59,7 @@ fn a_task_in_a_map_gets_its_arguments_and_the_artifact_that_its_item_names() {
     assert_eq!(names, ["city", "rate"]);
     assert_eq!(start.task.catalog.get, ["b.csv"]);
     assert_eq!(start.scope.artifacts().len(), 2);
+
     harness.run_to_end(&[], &[]);
     let records = records(&harness, run);
     let record = records
@@ -80,6 +81,7 @@ fn a_missing_parameter_fails_the_task_without_an_attempt() {
     let mut harness = Harness::new(1);
     let run = harness.submit(&graph(&steps), &[]);
     assert_eq!(harness.running_paths(), ["h"]);
+
     let record = &records(&harness, run)[0];
     assert_eq!(
         &*record.reason,
@@ -116,6 +118,7 @@ fn a_retry_compares_only_the_parameters_that_reach_a_task() {
             task("after").with(&[]).needs(&["each"]),
         ])
     };
+
     let graph = steps("1");
     assert_eq!(rerun(&graph, &graph, "unused"), [""; 0]);
     assert_eq!(rerun(&graph, &graph, "size"), ["own"]);

@@ -103,6 +103,7 @@ fn an_unhealthy_worker_finishes_its_steps_and_gets_none_until_it_recovers() {
         }]
     );
     assert_eq!(harness.state.demand()[0].workers.unhealthy, 1);
+
     set_health(&mut harness, WORKER, None);
     assert_eq!(harness.running_paths(), ["b"]);
 }
@@ -128,6 +129,7 @@ fn the_sixth_staging_failure_fails_the_step_with_its_reason() {
     for _ in (0..=STAGING_FAILURES_MAX) {
         fail_staging(&mut harness, "a");
     }
+
     assert_eq!(harness.running_paths(), ["h"]);
     let failed = harness
         .state
@@ -160,6 +162,7 @@ fn a_step_that_waits_for_another_worker_reports_its_staging_failure() {
         reason: "no space left".into(),
     };
     assert_eq!(harness.wait_reasons(run, Some("a")).last(), Some(&failure));
+
     finish(&mut harness, "b", TrialStatus::Succeeded);
     assert_ne!(other, Some(first));
     assert_eq!(worker_of(&harness, "a"), other);
@@ -237,9 +240,11 @@ fn a_retry_waits_for_a_busy_worker_without_blocking_other_steps() {
             UnschedulableReason::Busy { .. }
         ]
     ));
+
     harness.submit(&graph(&[task("later"), task("last")]), &[]);
     finish(&mut harness, "later", TrialStatus::Succeeded);
     assert_eq!(worker_of(&harness, "last"), Some(WORKER));
+
     finish(&mut harness, "busy", TrialStatus::Succeeded);
     assert_eq!(worker_of(&harness, "a"), Some(OTHER_WORKER));
 }
@@ -287,6 +292,7 @@ fn a_prefetched_retry_is_recalled_only_after_its_wait() {
             .iter()
             .any(|effect| matches!(effect, Effect::Recall { .. }))
     };
+
     harness.fail("a");
     assert_eq!(
         (worker_of(&harness, "a"), is_recalled(&harness)),
@@ -296,6 +302,7 @@ fn a_prefetched_retry_is_recalled_only_after_its_wait() {
         harness.state.next_deadline(),
         Some(harness.state.log_time() + OTHER_WORKER_TIMEOUT)
     );
+
     advance(&mut harness, OTHER_WORKER_TIMEOUT);
     assert!(is_recalled(&harness));
 }

@@ -71,6 +71,7 @@ fn the_search_for_a_free_run_id_is_bounded() {
         };
         names.push(run.to_string());
     }
+
     assert_eq!(names[..3], ["dawn", "dawn-2", "dawn-3"]);
     assert_eq!(names[199], "dawn-201", "derived from the run's number");
     let long = "n".repeat(RUN_ID_BYTES_MAX);

@@ -128,11 +128,13 @@ fn nested_maps_open_a_bounded_number_of_steps() {
             let path = harness.running_paths()[0].to_owned();
             harness.succeed(&path, &[]);
         }
+
         assert!(
             (200..350).contains(&(rows(&harness, run) + 50)),
             "{case}: {}",
             rows(&harness, run)
         );
+
         let reason = WaitReason::OpenSteps {
             limit: 200,
             namespace: None,
@@ -153,6 +155,7 @@ fn a_throttled_map_takes_the_room_that_another_one_leaves() {
         harness.running_paths(),
         ["a.0.t", "a.1.t", "a.2.t", "a.3.t", "b.0.t"]
     );
+
     harness.succeed("a.0.t", &[]);
     harness.succeed("a.1.t", &[]);
     assert_eq!(
@@ -171,6 +174,7 @@ fn the_runs_of_a_namespace_share_a_limit_on_open_steps() {
     let mut harness = Harness::with_ruleset(64, ruleset);
     let graph = graph(&[nested(1, &[task("t")])]);
     let runs = [(); 2].map(|()| harness.submit(&graph, &[("xs", &list(25))]));
+
     // Besides these, each has the map and its first item.
     assert_eq!(runs.map(|run| rows(&harness, run) - 2), [20, 2]);
     let reason = WaitReason::OpenSteps {
@@ -196,6 +200,7 @@ fn a_run_that_retains_too_much_fails_however_it_grows() {
         };
         composite("l", mode, &[("", &[body])])
     };
+
     let bomb = || nested(4, &[stub("s")]);
     let large = format!("\"{}\"", "x".repeat(10_000));
     let items = format!("[{}]", [large.as_str(); 4].join(", "));
@@ -279,6 +284,7 @@ fn a_stopped_run_cleans_up_and_spares_small_runs_and_other_namespaces() {
     let steps = [nested(4, &[stub("s")]), task("cleanup").when("failure()")];
     let runaway = harness.submit(&graph(&steps), &[("xs", &list(1_000))]);
     assert_eq!(harness.running_paths(), ["a", "cleanup"]);
+
     harness.run_to_end(&[], &[("a", "out", &"x".repeat(5_000))]);
     assert_stopped_at_the_limit(&harness, runaway, "stubs");
     assert_eq!(harness.run_result(small), "run ✓");
@@ -295,6 +301,7 @@ fn a_stopped_run_cleans_up_and_spares_small_runs_and_other_namespaces() {
         ),
         "{limit:?}"
     );
+
     harness.submit_to("other", &chain);
     archive(&mut harness, runaway);
     assert!(matches!(
@@ -319,6 +326,7 @@ fn a_retry_is_bounded_too_and_repeats_no_step_that_must_run_once() {
         harness.settle();
         harness
     };
+
     let mut first = Harness::new(2);
     let run = first.submit(&graph, &[("xs", "[]"), ("ys", "[1]")]);
     first.run_to_end(&["other"], &[]);
@@ -335,6 +343,7 @@ fn a_retry_is_bounded_too_and_repeats_no_step_that_must_run_once() {
     for entry in abandoned.state.node_records(run).unwrap() {
         plan.push(entry).unwrap();
     }
+
     assert!(plan.reopens_composites());
     for entry in first.state.node_records(run).unwrap() {
         plan.push_earlier(entry).unwrap();
@@ -395,6 +404,7 @@ fn a_graph_counts_as_it_is_decoded_and_leaves_nothing_when_it_is_refused() {
         refused_limit(stage(&mut harness, &large)),
         NamespaceLimit::Size { .. }
     ));
+
     let inline = harness.submission("inline", &large, &[]);
     assert!(matches!(
         refused_limit(try_submit(&mut harness, &inline)),
@@ -406,6 +416,7 @@ fn a_graph_counts_as_it_is_decoded_and_leaves_nothing_when_it_is_refused() {
     assert_eq!(stage(&mut harness, &smaller), Reply::Done);
     let staged = footprint(&harness);
     assert!(staged > 100_000);
+
     let restored = crate::State::restore(super::harness::snapshot(&mut harness.state)).unwrap();
     assert_eq!(restored.footprint(&Namespace::DEFAULT), staged);
 
@@ -458,11 +469,13 @@ fn a_full_queue_refuses_a_run_until_it_has_room() {
     for _ in 0..3 {
         harness.submit(&graph, &[]);
     }
+
     let submit = harness.submission("fourth", &graph, &[]);
     assert_eq!(
         refused_limit(try_submit(&mut harness, &submit)),
         NamespaceLimit::QueuedRuns(2)
     );
+
     harness.succeed("a", &[]);
     assert!(matches!(
         try_submit(&mut harness, &submit),
@@ -500,6 +513,7 @@ fn a_costly_step_asks_again_if_its_decision_comes_in_a_full_entry() {
     for task in graph.tasks.iter_mut() {
         task.environment.env.push(variable.clone());
     }
+
     let value = format!("[0, \"{}\"]", "x".repeat(90_000));
     let mut harness = Harness::new(1);
     harness.expect_run(&graph);
@@ -513,6 +527,7 @@ fn a_costly_step_asks_again_if_its_decision_comes_in_a_full_entry() {
             .deciding
             .clone()
     };
+
     let decide = |node| {
         let ticket = harness
             .state

@@ -262,6 +262,7 @@ impl Step {
                 value: Value::infer(text),
             },
         };
+
         if let StepKind::Task { arguments, .. } = &mut self.kind {
             *arguments = Some(entries.iter().map(argument).collect());
         }
@@ -391,11 +392,13 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
             .iter()
             .any(|step| [&step.next, &step.on_failure].contains(&&Some(name.to_owned())))
     };
+
     for (name, kind) in [("success", StepKind::Success), ("fail", StepKind::Fail)] {
         if is_target(&steps, name) {
             steps.push(step(name, kind));
         }
     }
+
     let mut builder = SectionBuilder::default();
     for step in &steps {
         let kind = node_kind(graph, step);
@@ -403,6 +406,7 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
             step.needs.is_some() || step.finalizer().is_some() || !is_target(&steps, &step.name);
         builder.node(&step.name, kind, is_head);
     }
+
     let number = |name: &String| {
         let position = steps.iter().position(|step| step.name == *name);
         NodeNo(position.unwrap_or_else(|| panic!("no step {name}")) as u32)
@@ -415,11 +419,13 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
         if let Some(handler) = &step.on_failure {
             builder.edge(node, EdgeKind::OnFailure, number(handler));
         }
+
         let edge_kind = if step.finalizer().is_some() {
             EdgeKind::State
         } else {
             EdgeKind::Needs
         };
+
         for source in step.needs.iter().flatten() {
             builder.edge(number(source), edge_kind, node);
         }
@@ -427,6 +433,7 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
         if let Some(state) = state {
             builder.edge(state, EdgeKind::State, node);
         }
+
         if let Some(when) = &step.when {
             graph.conditions.push(Condition {
                 section,

@@ -92,6 +92,7 @@ fn fail_fast_cancels_a_step_whose_prefetched_lease_was_lost() {
         ["p.x.a", "p.y.b"],
         "the second is prefetched"
     );
+
     harness.apply(vec![Command::WorkerSuspended {
         worker: WORKER,
         session: Session(1),
@@ -172,6 +173,7 @@ fn a_conditional_runs_the_branch_that_matches_the_value() {
         &*records(&harness, dagmar_common::ids::RunNo(1))[0].reason,
         "no branch for \"two\""
     );
+
     let harness = check(
         &[conditional("nope", &["one", "default"])],
         &[],
@@ -208,6 +210,7 @@ fn a_loop_ends_at_its_limit_or_break_condition() {
         assert_eq!(harness.input(&path, "i"), Some(number.to_string()));
         harness.succeed(&path, &[("n", &(number + 1).to_string())]);
     }
+
     assert_eq!(harness.input("after", "n").as_deref(), Some("3"));
     assert_eq!(harness.input("after", "i"), None);
     harness.succeed("after", &[]);
@@ -264,6 +267,7 @@ fn an_item_of_a_cancelled_map_may_fail_at_the_same_time() {
     }]);
     harness.fail("m.0.s");
     assert_eq!(harness.ended[&run], RunStatus::Cancelled);
+
     let counts = harness
         .state
         .run(run)
@@ -317,12 +321,14 @@ fn fail_fast_does_not_change_the_result_of_random_pipelines() {
         while !harness.ended.contains_key(&run) {
             random_event(&mut harness, &mut rng, seed);
         }
+
         with_model_result(&graph, seed, false, |succeeds, _, model| {
             let status = if succeeds {
                 RunStatus::Succeeded
             } else {
                 RunStatus::Failed
             };
+
             assert_eq!(harness.ended[&run], status, "seed {seed}");
             for record in records(&harness, run)
                 .iter()

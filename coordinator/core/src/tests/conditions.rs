@@ -48,6 +48,7 @@ fn a_false_condition_skips_its_step() {
             task("c"),
         ]
     };
+
     check(&chain("off"), &[], "a✓ b– c✓, run ✓");
     check(&chain("no"), &[], "a✓ b– c✓, run ✓");
     let needs = |when| {
@@ -57,6 +58,7 @@ fn a_false_condition_skips_its_step() {
             task("c").needs(&["b"]),
         ]
     };
+
     check(&needs("off"), &[], "a✓ b– c–, run ✓");
     check(&needs("no"), &[], "a✓ b– c–, run ✓");
     let harness = check(&[task("b").when("nope")], &[], "b✗, run ✗");
@@ -76,14 +78,17 @@ fn a_skipped_step_continues_its_chain_only_if_it_was_reached() {
             task("h").next("c").when(when),
         ]
     };
+
     let mut harness = Harness::new(4);
     let run = harness.submit(&graph(&joins("a is Succeeded")), PARAMETERS);
     harness.succeed("a", &[]);
     assert_eq!(harness.running_paths(), ["h"], "c starts after h has ended");
+
     harness.succeed("h", &[("x", "1")]);
     assert_eq!(harness.input("c", "x").as_deref(), Some("1"));
     harness.run_to_end(&[], &[]);
     assert_eq!(harness.status_line(run), "a✓ c✓ h✓");
+
     let disabled = [
         task("a"),
         task("b").needs(&["a"]).next("x").when("off"),
@@ -110,6 +115,7 @@ fn only_listed_exit_codes_are_retried() {
         &[],
     );
     assert_eq!(harness.running_paths(), ["a"]);
+
     harness.finish(
         harness.fence("a"),
         TrialStatus::Failed(ExitReason::Code(1)),
@@ -175,6 +181,7 @@ fn finalizers_run_after_the_run_times_out() {
     harness.settle();
     let running = harness.fence("a");
     assert_eq!(harness.cancels, [running]);
+
     harness.finish(running, TrialStatus::Cancelled, &[]);
     harness.run_to_end(&[], &[]);
     assert_eq!(
@@ -221,15 +228,18 @@ fn only_started_items_are_cleaned_up() {
     let steps = [map("m", "many", &body).max_parallel(4)];
     let run = harness.submit(&graph(&steps), &[("many", &list)]);
     assert_eq!(harness.running.len(), 4);
+
     harness.cancel(run);
     let running: Vec<Fence> = harness.running.keys().copied().collect();
     for fence in running {
         harness.finish(fence, TrialStatus::Cancelled, &[]);
     }
+
     assert_eq!(
         harness.running_paths(),
         ["m.0.clean", "m.1.clean", "m.2.clean", "m.3.clean"]
     );
+
     harness.run_to_end(&[], &[]);
     assert_eq!(harness.run_result(run), "run ⊘");
 }
@@ -298,6 +308,7 @@ fn nested_finalizer_steps_receive_failures_in_declaration_order() {
     for path in ["m.2.a", "p.x.a", "m.0.a", "p.y.a"] {
         harness.fail(path);
     }
+
     harness.succeed("m.1.a", &[]);
     let reported = |harness: &Harness, path: &str| {
         let preceding = harness.running[&harness.fence(path)]
@@ -311,11 +322,13 @@ fn nested_finalizer_steps_receive_failures_in_declaration_order() {
             .map(|line| line.split('"').nth(3).unwrap().to_owned());
         steps.collect::<Vec<_>>()
     };
+
     for item in 0..3 {
         let path = format!("h.{item}.send");
         assert_eq!(reported(&harness, &path), ["p.y.a", "p.x.a"]);
         harness.succeed(&path, &[]);
     }
+
     assert_eq!(
         reported(&harness, "tell.dag.each.1.send"),
         ["p.y.a", "p.x.a", "m[0].a", "m[2].a"]
@@ -380,6 +393,7 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
             decided_at: at,
         }
     };
+
     let decide = |text: &str, is_approved: Option<bool>| {
         let mut harness = Harness::new(4);
         let run = harness.submit(&graph, &[("yes", "true")]);
@@ -391,12 +405,14 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
                 .collect::<Vec<_>>(),
             ["b"]
         );
+
         let reported = |harness: &Harness| harness.state.run(run).unwrap().record().reason;
         assert_eq!(reported(&harness), "waiting for approval: b");
         assert_eq!(
             harness.state.run(run).unwrap().record().state(),
             RunState::AwaitingApproval
         );
+
         match is_approved {
             Some(is_approved) => {
                 let late = open[0].decision_command(decision(!is_approved, "late"));
@@ -409,9 +425,11 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
             }
             None => harness.cancel(run),
         }
+
         harness.settle();
         assert_eq!(pending_approvals(&harness.state, run), []);
         assert!(!reported(&harness).contains("approval"));
+
         harness.run_to_end(&[], &[]);
         let node = records(&harness, run)
             .into_iter()
@@ -421,12 +439,14 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
             node.approval.map(|value| *value),
             is_approved.map(|value| decision(value, text))
         );
+
         let reason = node.reason;
         (
             format!("{}, {}", harness.status_line(run), harness.run_result(run)),
             reason.to_string(),
         )
     };
+
     let reported = |shape: &str, reason: &str| (shape.to_owned(), reason.to_owned());
     assert_eq!(
         decide("", Some(true)),

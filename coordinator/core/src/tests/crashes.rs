@@ -20,6 +20,7 @@ fn count_crashes(harness: &mut Harness, crash: impl Fn(&mut Harness)) -> u8 {
             "after {crashes}: {:?}",
             harness.running_paths()
         );
+
         if harness.running_paths() == ["innocent"] {
             harness.succeed("innocent", &[]);
         } else {

@@ -379,6 +379,7 @@ impl Cluster {
             reply,
             "a repeated request creates nothing"
         );
+
         match reply {
             Reply::Created(id) => id,
             other => panic!("unexpected reply: {other:?}"),
@@ -422,6 +423,7 @@ impl Cluster {
             state.mark_archived_after_backup(&Namespace::DEFAULT, &run, 0, RunStatus::Succeeded);
             self.history.insert(run, (RunStatus::Succeeded, now));
         }
+
         assert_eq!(state.check(), Ok(()));
         self.harness.replica = State::restore(snapshot(state)).expect("it can be restored");
         self.apply(Command::Continue);
@@ -472,6 +474,7 @@ fn without_catch_up_only_the_latest_time_of_the_last_day_runs() {
         })
     );
     assert_eq!(cluster.launch(), ["p-20240110-0200"]);
+
     cluster.set_time(utc(14, 0, 0));
     assert_eq!(
         cluster.missed(),
@@ -495,6 +498,7 @@ fn a_pause_holds_triggers_but_not_manual_runs_and_misses_nothing() {
     );
     cluster.run("a", None);
     assert_eq!(cluster.launch_at(utc(10, 3, 30)), NOTHING);
+
     cluster.run("p", None);
     cluster.change("p", PipelineChange::Pause { by: None });
     assert_eq!(cluster.missed(), None);
@@ -518,6 +522,7 @@ fn upstream_runs_wait_rather_than_lose_their_successes() {
         refused_limit(cluster.try_start("a", None)),
         NamespaceLimit::DueRuns(3)
     );
+
     let second_follower = cluster.deploy("q", plain().after(&["a"]));
     assert_eq!(refused_limit(second_follower), NamespaceLimit::DueRuns(3));
 
@@ -555,6 +560,7 @@ fn a_schedule_waits_for_room_without_losing_a_time_or_holding_up_others() {
         );
         assert!(cluster.pipeline("p").due.len() <= 2);
     }
+
     assert!(
         cluster.trigger_commands().is_empty(),
         "the leader has nothing to repeat"
@@ -576,6 +582,7 @@ fn a_backfill_completes_within_the_limit_on_due_runs() {
         .change_ruleset(|ruleset| ruleset.due_runs = 2);
     let id = cluster.backfill((1, 5), BackfillFilter::All, 5);
     assert_eq!(cluster.pipeline("p").due.len(), 1);
+
     let plan = cluster.pipeline("p").backfills[&id].plan.clone();
     let second = PipelineChange::CreateBackfill {
         request: cluster.request(),
@@ -627,6 +634,7 @@ fn a_due_run_keeps_its_ticket_while_the_queue_is_full() {
         refused_limit(cluster.submit(&launch)),
         NamespaceLimit::QueuedRuns(1)
     );
+
     cluster
         .harness
         .configure("default", &[NamespaceSetting::LiveRuns(None)]);
@@ -654,6 +662,7 @@ fn a_queue_full_of_runs_that_wait_for_a_parent_takes_one_child_of_each_pipeline(
     let child = graph(&[task("x")]);
     assert!(submit_child(harness, &child, &links[0]).is_some());
     assert!(submit_child(harness, &child, &links[1]).is_none());
+
     harness.run_to_end(&[], &[]);
     assert!(submit_child(harness, &child, &links[1]).is_some());
     harness.run_to_end(&[], &[]);
@@ -757,12 +766,14 @@ fn without_partitions_each_run_needs_a_new_success_of_every_upstream() {
     cluster.run("a", None);
     cluster.run_and_fail("b", None);
     assert_eq!(cluster.launch(), NOTHING);
+
     cluster.run("b", None);
     assert_eq!(cluster.launch(), ["p"]);
     assert_eq!(
         cluster.context_of("p").deployment.unwrap().upstream_runs,
         ["a-2", "b-2"]
     );
+
     cluster.run("b", None);
     assert_eq!(cluster.launch(), NOTHING);
     cluster.run("a", None);
@@ -837,6 +848,7 @@ fn cycles_and_different_periods_are_refused() {
             names.iter().map(|it| (*it).to_owned()).collect(),
         ))
     };
+
     assert_eq!(
         cluster.deploy("a", plain().after(&["a"])),
         cycle(&["a", "a"])
@@ -845,6 +857,7 @@ fn cycles_and_different_periods_are_refused() {
         cluster.deploy("a", plain().after(&["c"])),
         cycle(&["a", "b", "c", "a"])
     );
+
     let version = NewVersion::Deployed(PipelineVersion::default());
     let mut parent = cluster.activation("c", version, plain().after(&["b"]));
     parent.children.push("b".into());
@@ -852,6 +865,7 @@ fn cycles_and_different_periods_are_refused() {
         cluster.change("c", PipelineChange::Activate(parent)),
         cycle(&["c", "b", "c"])
     );
+
     let mismatch = PipelineRefusal::PeriodMismatch {
         upstream: "a".into(),
         downstream: "b".into(),
@@ -901,6 +915,7 @@ fn a_queued_run_ends_without_starting_when_it_is_cancelled_or_its_pipeline_is_re
     });
     assert_eq!(cluster.status(&second), RunStatus::Cancelled);
     assert_eq!(cluster.pipeline("p").queued_runs().len(), 1);
+
     cluster.change("p", PipelineChange::Remove);
     assert_eq!(cluster.status(&third), RunStatus::Cancelled);
     assert_eq!(cluster.running(), [first.as_str()]);
@@ -941,11 +956,13 @@ fn a_backfill_selects_missing_or_failed_partitions_as_they_are_at_their_turn() {
     let missing = cluster.backfill((1, 4), BackfillFilter::Missing, 9);
     cluster.run("p", Some(day(3)));
     assert_eq!(cluster.launch(), ["p-2024-01-04"]);
+
     cluster.succeed("p-2024-01-04");
     assert_eq!(
         cluster.progress(missing),
         (BackfillState::Finished, [1, 0, 3])
     );
+
     cluster.backfill((1, 5), BackfillFilter::Failed, 9);
     assert_eq!(cluster.launch(), ["p-2024-01-02-2"]);
 }
@@ -960,9 +977,11 @@ fn a_cancelled_backfill_cancels_its_runs_and_starts_no_more() {
         Reply::Done
     );
     assert_eq!(cluster.harness.cancels.len(), 1);
+
     cluster.end("p-2024-01-01", TrialStatus::Cancelled);
     assert_eq!(cluster.launch(), NOTHING);
     assert_eq!(cluster.progress(id), (BackfillState::Cancelled, [0, 1, 1]));
+
     let ended = refused(PipelineRefusal::BackfillEnded(id));
     assert_eq!(cluster.set_backfill(id, BackfillState::Running), ended);
 }
@@ -987,6 +1006,7 @@ fn a_rollback_restores_the_schedule_and_frees_no_version_number() {
         cluster.deploy("p", plain().schedule("0 5 * * *", None)),
         Reply::Created(2)
     );
+
     let [unknown, back, concurrent] = [7, 1, 1].map(|number| {
         let version = NewVersion::RolledBack(number);
         PipelineChange::Activate(cluster.activation("p", version, first.clone()))
@@ -1010,6 +1030,7 @@ fn a_rollback_restores_the_schedule_and_frees_no_version_number() {
             .version,
         1
     );
+
     // A deployment with the same schedule keeps a time that is due.
     cluster.set_time(utc(11, 6, 1));
     assert_eq!(cluster.deploy("p", first), Reply::Created(3));
@@ -1025,6 +1046,7 @@ fn a_snapshot_keeps_everything_that_is_pending() {
     let mut cluster = Cluster::with(&[("a", plain()), ("p", settings)]);
     cluster.backfill((1, 5), BackfillFilter::All, 2);
     assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["p-2024-01-01"]);
+
     let queued = cluster.start("p", Some(day(7)));
     cluster.run("a", None);
     let restored = State::restore(snapshot(&mut cluster.harness.state)).expect("it is readable");
@@ -1032,6 +1054,7 @@ fn a_snapshot_keeps_everything_that_is_pending() {
         restored.within_default().deployments(),
         cluster.harness.state.within_default().deployments()
     );
+
     cluster.harness.state = restored;
     cluster.succeed("p-2024-01-01");
     cluster.succeed(&queued);
@@ -1044,12 +1067,14 @@ fn a_restored_cluster_does_not_repeat_what_ran_after_the_backup() {
     let mut cluster = Cluster::with(&[("p", daily()), ("s", hourly)]);
     let id = cluster.backfill((1, 3), BackfillFilter::All, 1);
     assert_eq!(cluster.launch(), ["p-2024-01-01"]);
+
     cluster.restore(&["p-2024-01-01", "p-2024-01-02", "s-20240110-0100"]);
     assert_eq!(
         cluster.launch_at(utc(10, 2, 0)),
         ["p-2024-01-03", "s-20240110-0200"]
     );
     assert_eq!(cluster.progress(id), (BackfillState::Running, [2, 0, 0]));
+
     let status = cluster
         .pipeline("p")
         .latest_run(day(2))
@@ -1130,6 +1155,7 @@ fn a_scheduled_run_waits_for_the_run_quota() {
         .map(|day| cluster.launch_at(utc(day, 6, 0)))
         .concat();
     assert_eq!((started.len(), cluster.running().len()), (2, 0));
+
     cluster
         .harness
         .configure("default", &[NamespaceSetting::LiveRuns(Some(1))]);
@@ -1148,6 +1174,7 @@ fn a_parent_that_holds_the_run_quota_does_not_block_its_child() {
     let parent = cluster
         .harness
         .submit(&graph(&[child_step()]), &[("target", "prod")]);
+
     // This run has the pipeline's only slot, and waits for the parent's.
     cluster.start("report", None);
     assert_eq!(cluster.running(), NOTHING);

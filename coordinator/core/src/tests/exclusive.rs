@@ -75,6 +75,7 @@ fn lose_worker(harness: &mut Harness, started: &[Fence], unsent: &[Fence]) {
         unsent,
     };
     assert_eq!(harness.apply(vec![lost]), [Reply::Done]);
+
     harness.running.clear();
     harness.settle();
 }
@@ -91,6 +92,7 @@ fn an_exclusive_trial_waits_until_its_older_process_has_stopped() {
         "a non-exclusive trial reruns at once"
     );
     assert!(harness.fence("b") > b);
+
     advance(&mut harness, Span(LOST_AFTER.0 - 1));
     assert_eq!(harness.running_paths(), ["b"]);
     advance(&mut harness, Span(1));
@@ -175,6 +177,7 @@ fn a_retried_run_waits_for_its_lost_process() {
             next_incarnation(harness, u64::from(crash) + 1, &[]);
         }
     };
+
     for (step, end) in [
         (task("a").non_idempotent(), unknown),
         (task("a"), cancel_before_loss),
@@ -235,11 +238,13 @@ fn unstarted_leases_of_a_worker_with_intact_records_are_regranted() {
         harness.apply(vec![Command::Hello(hello), ready]);
         harness.settle();
     };
+
     restart(&mut harness, 2);
     let a = harness.fence("a");
     let once = harness.fence("once");
     restart(&mut harness, 3);
     assert!(harness.fence("a") > a && harness.fence("once") > once);
+
     harness.succeed("a", &[]);
     harness.succeed("once", &[]);
     assert_eq!(harness.ended.get(&run), Some(&RunStatus::Succeeded));
@@ -358,6 +363,7 @@ fn losing_an_unstarted_lease_does_not_count_as_a_crash() {
         } else {
             Vec::new()
         };
+
         let started = unsent.clone();
         harness.apply(vec![Command::WorkerSuspended {
             worker: WORKER,
@@ -383,6 +389,7 @@ fn commands_of_another_incarnation_or_an_older_session_are_ignored() {
     let (mut harness, _) = setup(&[task("a")]);
     let a = harness.fence("a");
     next_incarnation(&mut harness, 2, &[(a, LeaseState::Running)]);
+
     // A stale incarnation, copied with its disk, returns what the newer one runs.
     let returned = vec![ReturnedLease::new(a, false)];
     let older = Command::Returned {
@@ -395,12 +402,14 @@ fn commands_of_another_incarnation_or_an_older_session_are_ignored() {
         harness.state.leases_of(WorkerNo(0)).collect::<Vec<_>>(),
         [a]
     );
+
     harness.apply(vec![Command::WorkerSuspended {
         worker: WORKER,
         session: Session(2),
     }]);
     assert_eq!(harness.apply(vec![ready(WORKER, 1, 9)]), [Reply::Dropped]);
     assert_eq!(harness.apply(vec![ready(WORKER, 2, 1)]), [Reply::Dropped]);
+
     let current = Command::Returned {
         worker: WORKER,
         incarnation: nth_incarnation(2),
@@ -437,6 +446,7 @@ fn leader_changes_do_not_reset_the_absence_of_a_worker() {
         harness.time = time;
         harness.apply(vec![Command::leader_up()]);
     }
+
     harness.time = elected + LOST_AFTER.0;
     let lost = Command::WorkerLost {
         worker: WORKER,
@@ -463,18 +473,22 @@ fn a_drained_worker_finishes_its_leases_and_gets_no_more() {
         harness.applied.effects,
         held.iter().map(recall).collect::<Vec<_>>()
     );
+
     harness.return_lease(held[1]);
     harness.succeed("t0", &[]);
     assert!(harness.running_paths().is_empty());
+
     let Some(WaitReason::Unschedulable { workers, .. }) =
         harness.wait_reasons(run, Some("t4")).into_iter().next()
     else {
         panic!("it waits for a worker")
     };
+
     assert_eq!(workers, [("w7".into(), UnschedulableReason::Draining)]);
     // Only the opposite command clears a drain.
     next_incarnation(&mut harness, 2, &[]);
     assert!(harness.running_paths().is_empty());
+
     harness.apply(vec![Command::Drain {
         worker: WORKER,
         enabled: false,
@@ -494,17 +508,20 @@ fn worker_removal_is_permanent_and_exclusive_trials_wait() {
     assert!(harness.applied.effects.contains(&Effect::Stale {
         worker: WorkerNo(0)
     }));
+
     harness.settle();
     assert_eq!(harness.running_paths(), ["b"]);
     for refused in [Command::Hello(hello(WORKER, 9, 2)), ready(WORKER, 1, 9)] {
         assert_eq!(harness.apply(vec![refused]), [Reply::Dropped]);
     }
+
     assert_eq!(
         harness.apply(removed),
         [Reply::Done],
         "removal is idempotent"
     );
     assert!(harness.applied.effects.is_empty());
+
     advance(&mut harness, LOST_AFTER);
     assert!(harness.fence("a") > a);
     assert_eq!(harness.state.leases_of(WorkerNo(0)).count(), 0);
@@ -522,6 +539,7 @@ fn a_restored_cluster_rejects_old_workers_and_fences() {
             },
         ]
     };
+
     harness.running.clear();
     harness.apply(restored());
     harness.settle();
@@ -530,6 +548,7 @@ fn a_restored_cluster_rejects_old_workers_and_fences() {
         harness.apply(vec![Command::Hello(hello(WORKER, 2, 2))]),
         [Reply::Dropped]
     );
+
     harness.apply(vec![Command::Hello(hello(OTHER_WORKER, 1, 2))]);
     let regranted = harness.fence("a");
     assert_eq!(
@@ -542,6 +561,7 @@ fn a_restored_cluster_rejects_old_workers_and_fences() {
         ["a"],
         "b may still run on the old cluster"
     );
+
     // A lease that the old cluster granted after the backup was never recorded here.
     let foreign_fence = Fence(a.0 + 1_000);
     let outcomes = vec![outcome(foreign_fence, TrialStatus::Succeeded, &[])];
@@ -550,6 +570,7 @@ fn a_restored_cluster_rejects_old_workers_and_fences() {
         outcomes,
     }]);
     assert_eq!(harness.acks, [(foreign_fence, false)]);
+
     advance(&mut harness, LOST_AFTER);
     assert_eq!(harness.running_paths(), ["a", "b"]);
     // A second leader of the restored cluster repeats the command.
@@ -567,6 +588,7 @@ fn a_restored_cluster_waits_for_exclusive_steps_that_started_after_the_backup() 
         },
         Command::Hello(hello(OTHER_WORKER, 1, 4)),
     ]);
+
     // A schedule can start a run again that the backup does not have.
     harness.submit(&graph(&[task("repeated").exclusive()]), &[]);
     assert_eq!(harness.running_paths(), ["plain"]);
@@ -576,6 +598,7 @@ fn a_restored_cluster_waits_for_exclusive_steps_that_started_after_the_backup() 
         [WaitReason::Restored { until }]
     );
     assert_eq!(harness.state.next_deadline(), Some(until));
+
     check_starts_after(&mut harness, "queued", LOST_AFTER_MIN);
     assert!(harness.running_paths().contains(&"repeated"));
     assert_eq!(harness.state.next_deadline(), None);

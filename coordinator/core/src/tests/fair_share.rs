@@ -39,6 +39,7 @@ fn return_recalled(harness: &mut Harness) {
             returned,
         }
     };
+
     let commands = recalled.into_iter().map(command).collect();
     harness.apply(commands);
     harness.settle();
@@ -111,10 +112,12 @@ fn a_large_step_starts_although_all_namespaces_have_small_ones() {
     for namespace in ["etl", "ml"] {
         harness.submit_to(namespace, &many(110, |step| step));
     }
+
     for _ in (0..8) {
         finish_oldest(&mut harness, 1);
     }
     harness.submit_to("ml", &[task("large").cpus(4_000).priority(-1)]);
+
     // Draining a worker takes up to 40 seconds, and so needs one of the later windows.
     assert!((0..90).any(|_| {
         finish_oldest(&mut harness, 5);
@@ -146,6 +149,7 @@ fn weights_hold_for_any_number_of_slots() {
         for namespace in ["etl", "ml"] {
             harness.submit_to(namespace, &many(100, |step| step));
         }
+
         for _ in (0..16) {
             finish_oldest(&mut harness, 1);
         }
@@ -199,6 +203,7 @@ fn a_claim_beyond_the_fair_share_gives_way_and_succeeds_later() {
     harness.submit_to("etl", &[task("whole").cpus(3_000)]);
     harness.submit_to("ml", &many(60, |step| step));
     assert_eq!(harness.leases_in("ml"), 1);
+
     harness.time = harness.state.next_deadline().expect("the window closes").0;
     harness.apply(vec![Command::Continue]);
     harness.settle();
@@ -247,6 +252,7 @@ fn random_teams_stay_within_their_quotas_and_finish() {
                 ..base
             })]);
         }
+
         for _ in 0..120 {
             harness.time += Span::from_secs(rng.below(3).pow(4)).0;
             random_action(&mut harness, &mut rng);
@@ -257,6 +263,7 @@ fn random_teams_stay_within_their_quotas_and_finish() {
                 &[CpuMillis(Some(3_000)), Gpus(Some(1)), LiveRuns(Some(2))],
             );
         }
+
         while !harness.running.is_empty() {
             finish_oldest(&mut harness, 20);
         }

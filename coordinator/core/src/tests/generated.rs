@@ -47,6 +47,7 @@ fn a_generated_section_runs_like_a_static_one() {
     harness.succeed("plan", &[("made", "two steps")]);
     harness.succeed("run.dag.a", &[("x", "1")]);
     assert_eq!(harness.input("run.dag.b", "x").as_deref(), Some("1"));
+
     harness.succeed("run.dag.b", &[]);
     assert_eq!(harness.input("after", "x").as_deref(), Some("1"));
     harness.succeed("after", &[]);
@@ -68,6 +69,7 @@ fn items_run_different_sections_and_equal_ones_are_compiled_once() {
         harness.state.graph(run).map(|graph| graph.sections.len()),
         Some(4)
     );
+
     harness.run_to_end(&["m.1.use.dag.a"], &[]);
     assert_eq!(
         harness.status_line(run),
@@ -82,6 +84,7 @@ fn an_invalid_generated_section_fails_its_step() {
     let mut harness = setup(&[]);
     let run = harness.submit(&graph(&steps), &[("made", "nonsense")]);
     assert_eq!(harness.status_line(run), "hl s✗");
+
     let failure = harness
         .state
         .node_records(run)
@@ -104,6 +107,7 @@ fn a_generated_section_inherits_the_secret_source() {
     let CompositeMode::Dynamic { secrets, .. } = &mut graph.composites[0].mode else {
         panic!()
     };
+
     *secrets = source.clone();
     let mut harness = Harness::new(1);
     harness.expect_run(&graph);
@@ -112,6 +116,7 @@ fn a_generated_section_inherits_the_secret_source() {
     while harness.decision_requests.is_empty() {
         harness.apply(vec![Command::Continue]);
     }
+
     let request = harness
         .decision_requests
         .iter()
@@ -240,6 +245,7 @@ fn an_extended_graph_equals_one_that_is_built_at_once() {
         section.tasks[0].secrets.names = vec![name.to_owned()];
         section
     };
+
     let inner = map("n", "xs", &[task("b").returns("y")]).with_fail_fast();
     let one = with_secret(
         "K",
@@ -260,6 +266,7 @@ fn an_extended_graph_equals_one_that_is_built_at_once() {
     assert!(decoded.extends_graph(&submitted));
     assert_eq!(decoded.tasks[0].secrets.masked, ["K", "L"]);
     assert!(decoded.task_at("m.0.s.dag.a").is_some() && decoded.task_at("m.1.s.dag.c").is_some());
+
     let derived = |it: &SharedGraph| {
         let tables = (it.tasks.clone(), it.step_counts.clone(), it.has_fail_fast);
         let sections = (0..it.graph.sections.len() as u32).map(SectionNo);

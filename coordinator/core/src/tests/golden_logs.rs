@@ -114,6 +114,7 @@ fn record_logs() -> Vec<u8> {
         .env(LOGS_VARIABLE, &directory)
         .env("DAGMAR_TEST_SEEDS", "12");
     assert!(tests.status().unwrap().success());
+
     let files = fs::read_dir(&directory)
         .unwrap()
         .map(|file| file.unwrap().path());
@@ -136,6 +137,7 @@ fn the_logs_of_level_2_give_the_recorded_states() {
     let logs: Vec<RecordedLog> =
         encoding::decode(&dagmar_golden::recorded("logs-level-2.bin", record_logs)).unwrap();
     assert!(logs.len() > 300, "only {} logs are recorded", logs.len());
+
     for RecordedLog { test, entries } in logs {
         let mut state = State::new();
         for (index, (entry, expected)) in (1..).zip(entries) {

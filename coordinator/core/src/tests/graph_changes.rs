@@ -40,6 +40,7 @@ fn compare(harness: &Harness, [graph, changed]: [&Graph; 2], edited: &[&str]) ->
         }
         output_names
     };
+
     let external = ExternalChanges {
         parameters: Default::default(),
         item_edit: &|_| None,
@@ -58,6 +59,7 @@ fn finish(harness: &Harness, mut planner: RetryPlanner<'_>) -> RetryPlan {
             .node_records(RunNo(1))
             .expect("the run is not archived")
     };
+
     for entry in run_log() {
         planner.push(&entry);
     }
@@ -85,6 +87,7 @@ fn start_run(plan: &RetryPlan, changed: &Graph) -> Harness {
             number: RunNo(1)
         }]
     );
+
     next.settle();
     next
 }
@@ -113,6 +116,7 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
         steps.extend(extra.iter().cloned());
         steps
     };
+
     let original = graph(&steps(&[]));
     let mut harness = Harness::new(9);
     harness.submit(&original, &PARAMETERS);
@@ -138,6 +142,7 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
             "more 0/0 new step",
         ]
     );
+
     let mut next = start_run(&plan, &changed);
     next.run_to_end(&[], &[]);
     let ran: Vec<&str> = next.inputs.keys().map(String::as_str).collect();
@@ -188,6 +193,7 @@ fn a_changed_input_of_one_item_reruns_that_item_and_what_follows() {
     let ask = plan.tasks().find(|task| task.path == "each.*.ask").unwrap();
     assert_eq!((ask.reused, ask.rerun), (2, 1));
     assert_eq!(PlanReason::join(&ask.reasons), "source of f changed");
+
     let mut next = start_run(&plan, &graph);
     next.run_to_end(&[], &[]);
     let ran: Vec<&str> = next.inputs.keys().map(String::as_str).collect();
@@ -216,6 +222,7 @@ fn a_non_idempotent_step_is_outdated_by_its_own_changes_and_by_those_before_it()
         plan.outdated_step()
             .map(|it| format!("{}: {}", it.path, PlanReason::join(&it.reasons)))
     };
+
     assert_eq!(outdated("other", &[]), None);
     assert_eq!(
         outdated("order", &[]).as_deref(),
@@ -226,6 +233,7 @@ fn a_non_idempotent_step_is_outdated_by_its_own_changes_and_by_those_before_it()
         Some("mail: source of f changed")
     );
     assert_eq!(outdated("pay", &["pay"]), None);
+
     let selected = outdated("other", &["order"]);
     assert_eq!(
         selected.as_deref(),
@@ -258,6 +266,7 @@ fn reordered_writers_of_one_value_rerun() {
     harness.submit(&original, &PARAMETERS);
     harness.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
     assert_eq!(harness.inputs["show"]["y"], "2");
+
     let changed = graph(&[
         task("b"),
         task("a"),
@@ -278,6 +287,7 @@ fn mutate(rng: &mut Rng, steps: &mut Vec<Step>) {
         StepKind::Composite { branches, .. } => branches.first_mut().map(|(_, steps)| steps),
         _ => None,
     };
+
     if let Some(nested) = nested.filter(|steps| !steps.is_empty() && rng.chance(50)) {
         return mutate(rng, nested);
     }
@@ -317,6 +327,7 @@ fn a_changed_run_ends_like_a_fresh_one() {
         while !harness.ended.contains_key(&run) {
             random::random_event(&mut harness, &mut rng, seed);
         }
+
         mutate(&mut rng, &mut steps);
         let Ok(mut changed) = try_graph(&steps) else {
             continue;
@@ -325,6 +336,7 @@ fn a_changed_run_ends_like_a_fresh_one() {
             let name = &steps[rng.below(steps.len() as u64) as usize].name;
             change_command(&mut changed, name);
         }
+
         let mut next = start_run(&plan(&harness, &original, &changed), &changed);
         while !next.ended.contains_key(&run) {
             random::random_event(&mut next, &mut rng, seed);

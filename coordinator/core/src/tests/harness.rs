@@ -119,6 +119,7 @@ impl Harness {
         stored::encode_batch(&batch, &mut bytes);
         let decoded = stored::decode_batch(&bytes).expect("what was written can be read");
         assert_eq!(decoded, batch);
+
         let position = LogPosition { index, term };
         self.state
             .apply(position, decoded.clone(), &mut self.applied);
@@ -147,6 +148,7 @@ impl Harness {
             "entry {}",
             position.index
         );
+
         self.entries += 1;
         if Fence(self.entries).hash().is_multiple_of(4) {
             let chunks = snapshot(&mut self.state);
@@ -290,6 +292,7 @@ impl Harness {
             let pending = pending
                 .iter()
                 .filter_map(|(run, node)| self.state.decision_request(*run, *node));
+
             // Approvals are answered by a user.
             let pending = pending.filter(|request| {
                 !matches!(
@@ -565,6 +568,7 @@ fn decide(request: &DecisionRequest, sections: &BTreeMap<String, Graph>) -> Comm
             None => NodeDecision::Error("this is no section".into()),
         },
     };
+
     Command::Decided {
         run: *run,
         node: *node,

@@ -32,6 +32,7 @@ fn retries_back_off_exponentially() {
         harness.time = until.0;
         harness.apply(vec![Command::Continue]);
     }
+
     harness.succeed("a", &[]);
     assert_eq!(harness.ended.get(&run), Some(&RunStatus::Succeeded));
     let attempts = attempts(&harness, run);
@@ -103,11 +104,13 @@ fn a_run_fails_at_its_time_limit() {
         harness.state.next_deadline(),
         Some(dagmar_common::time::LogTime(60_000_000))
     );
+
     harness.time = 60_000_000;
     harness.apply(vec![Command::Continue]);
     harness.settle();
     let fence = harness.fence("a");
     assert_eq!(harness.cancels, [fence]);
+
     harness.finish(fence, TrialStatus::Cancelled, &[]);
     assert_eq!(harness.status_line(run), "a⊘ h–");
     let record = harness.state.run(run).expect("the run exists").record();
@@ -126,6 +129,7 @@ fn an_outcome_is_recorded_once_and_duplicates_are_acknowledged() {
     harness.finish(first, failed, &[]);
     let second = harness.fence("a");
     assert!(second > first);
+
     // The same outcome again is accepted; a different one under the same fence is refused.
     harness.finish(first, failed, &[]);
     harness.finish(first, TrialStatus::Succeeded, &[]);
@@ -178,6 +182,7 @@ fn an_outcome_repeated_after_the_deduplication_window_is_refused() {
     harness.submit(&graph(&[task("a"), task("b")]), &[]);
     let early = harness.fence("a");
     harness.succeed("a", &[]);
+
     // As if this many leases had been granted in between.
     for state in [&mut harness.state, &mut harness.replica] {
         state.leases.last_fence += RECORDED_OUTCOMES_MAX - 2;
@@ -189,6 +194,7 @@ fn an_outcome_repeated_after_the_deduplication_window_is_refused() {
         late.0 % RECORDED_OUTCOMES_MAX,
         early.0 % RECORDED_OUTCOMES_MAX
     );
+
     harness.finish(early, TrialStatus::Succeeded, &[]);
     harness.succeed("c", &[]);
     harness.finish(late, TrialStatus::Succeeded, &[]);
@@ -226,11 +232,13 @@ fn leases_expire_only_after_lost_after() {
         started: vec![fence],
         unsent: vec![],
     };
+
     assert_eq!(
         harness.apply(vec![lost()]),
         [Reply::Dropped],
         "it is not suspended"
     );
+
     let other = Command::WorkerSuspended {
         worker: WORKER,
         session: Session(9),
@@ -240,6 +248,7 @@ fn leases_expire_only_after_lost_after() {
         [Reply::Dropped],
         "another session is ignored"
     );
+
     harness.apply(vec![Command::WorkerSuspended {
         worker: WORKER,
         session,
@@ -253,6 +262,7 @@ fn leases_expire_only_after_lost_after() {
         harness.state.next_deadline().map(|at| at.0),
         Some(LOST_AFTER.0)
     );
+
     harness.time = LOST_AFTER.0;
     assert_eq!(harness.apply(vec![lost()]), [Reply::Done]);
     harness.running.clear();
@@ -261,10 +271,12 @@ fn leases_expire_only_after_lost_after() {
     else {
         panic!("it waits for a worker")
     };
+
     assert_eq!(workers, [("w7".into(), UnschedulableReason::Lost)]);
     harness.apply(vec![ready(WORKER, 1, 2)]);
     let regranted = harness.fence("a");
     assert!(regranted > fence);
+
     // The lost worker's outcome comes too late.
     harness.finish(fence, TrialStatus::Succeeded, &[]);
     assert_eq!(harness.acks, [(fence, false)]);
@@ -303,6 +315,7 @@ fn lost_attempts_are_recorded_but_not_counted() {
         attempts(&harness, run),
         [lost, lost, AttemptStatus::Running]
     );
+
     harness.fail("a");
     harness.lose_trial("a");
     harness.succeed("a", &[]);
@@ -335,6 +348,7 @@ fn only_charged_leases_of_a_lost_worker_count_as_attempts() {
         ["t1", "t2", "t3"],
         "two are prefetched"
     );
+
     let session = Session(1);
     harness.apply(vec![Command::WorkerSuspended {
         worker: WORKER,
@@ -374,9 +388,11 @@ fn lost_attempts_beyond_the_limit_replace_the_last_one() {
         granted.push(harness.state.last_applied());
         harness.restart_worker(1);
     }
+
     harness.succeed("a", &[]);
     let reported = attempt_records(&harness, run);
     assert_eq!(reported.len(), LOST_ATTEMPTS_MAX as usize + 1);
+
     let last = &reported[LOST_ATTEMPTS_MAX as usize - 1];
     assert_eq!(reported[0].grant_index, granted[0]);
     assert_eq!(Some(&last.grant_index), granted.last());
@@ -398,6 +414,7 @@ fn no_worker_is_lost_within_a_minute() {
         started: vec![],
         unsent: vec![],
     };
+
     harness.time = LOST_AFTER_MIN.0 - 1;
     assert_eq!(harness.apply(vec![lost()]), [Reply::Dropped]);
     harness.time = LOST_AFTER_MIN.0;
@@ -410,15 +427,18 @@ fn a_new_leader_grants_only_to_workers_ready_under_it() {
     harness.apply(vec![Command::leader_up()]);
     let run = harness.submit(&graph(&[task("a")]), &[]);
     assert!(harness.running.is_empty());
+
     let Some(WaitReason::Unschedulable { workers, .. }) =
         harness.wait_reasons(run, Some("a")).pop()
     else {
         panic!("it waits for a worker")
     };
+
     assert!(matches!(
         workers[..],
         [(_, UnschedulableReason::Suspended { .. })]
     ));
+
     harness.apply(vec![ready(WORKER, 1, 5)]);
     assert_eq!(harness.running_paths(), ["a"]);
 }
@@ -431,13 +451,16 @@ fn short_trials_are_prefetched_and_recalled_for_an_idle_worker() {
         .collect();
     harness.submit(&graph(&steps), &[]);
     assert_eq!(harness.running.len(), 1, "their duration is still unknown");
+
     harness.succeed("t0", &[]);
     // The trials take 100 µs each, so 1,000 of them are 100 ms of work.
     assert_eq!(harness.running.len(), 1_001);
+
     let other = WorkerId(8);
     harness.apply(vec![Command::Hello(hello(other, 1, 2))]);
     let on_other = harness.state.leases_of(WorkerNo(1)).count();
     assert_eq!(on_other, 38, "the remaining trials, two of them running");
+
     let second = WorkerId(9);
     harness.apply(vec![Command::Hello(hello(second, 1, 2))]);
     let recalls: Vec<Fence> = harness
@@ -453,6 +476,7 @@ fn short_trials_are_prefetched_and_recalled_for_an_idle_worker() {
         })
         .collect();
     assert_eq!(recalls.len(), 2, "as many as the idle one can run now");
+
     let latest = harness.state.leases_of(WorkerNo(0)).last();
     assert_eq!(recalls.first().copied(), latest);
     harness.return_lease(recalls[0]);
@@ -471,6 +495,7 @@ fn the_run_with_fewest_leases_comes_first() {
         .collect();
     harness.submit(&graph(&wide), &[]);
     assert_eq!(harness.running.len(), 4);
+
     let small = harness.submit(&graph(&[task("small")]), &[]);
     let reasons = harness.wait_reasons(small, Some("small"));
     let placement = Default::default();
@@ -483,6 +508,7 @@ fn the_run_with_fewest_leases_comes_first() {
             workers
         }]
     );
+
     let fence = harness.fence("wide0");
     let mut slow = outcome(fence, TrialStatus::Succeeded, &[]);
     slow.duration = Span::from_secs(10);
@@ -510,10 +536,12 @@ fn a_starving_large_trial_reserves_a_worker() {
             outcomes: vec![slow],
         }]);
     };
+
     for _ in 0..6 {
         slow(&mut harness);
     }
     assert!(!harness.running_paths().contains(&"large"));
+
     slow(&mut harness);
     slow(&mut harness);
     assert_eq!(
@@ -522,6 +550,7 @@ fn a_starving_large_trial_reserves_a_worker() {
         "{:?}",
         harness.wait_reasons(run, Some("large"))
     );
+
     let other = harness.wait_reasons(run, Some("t29"));
     assert!(matches!(other[0], WaitReason::Unschedulable { .. }));
 }
@@ -544,12 +573,14 @@ fn an_unreserved_worker_is_available_to_all_classes() {
         });
         slow.collect()
     };
+
     let end = |harness: &mut Harness, outcomes: Vec<Outcome>| {
         let lease = harness.state.lease(outcomes[0].fence).expect("it is live");
         let worker = harness.state.workers.get(lease.worker).id;
         harness.apply(vec![Command::Outcomes { worker, outcomes }]);
         harness.settle();
     };
+
     // Small trials are still granted; the large one waits for a minute and then reserves a worker.
     harness.time = 50_000_000;
     let one = slow(&harness, 1)[..1].to_vec();
@@ -563,6 +594,7 @@ fn an_unreserved_worker_is_available_to_all_classes() {
         1,
         "one cpu waits for the large one"
     );
+
     let both = slow(&harness, 1);
     end(&mut harness, both);
     assert_eq!(
@@ -597,6 +629,7 @@ fn nothing_is_recalled_for_a_reserved_worker() {
         2,
         "it is prefetched"
     );
+
     let recalls = |effect: &&Effect| matches!(effect, Effect::Recall { .. });
     let recall = harness.applied.effects.iter().find(recalls);
     assert_eq!(recall, None, "it would only be prefetched again");
@@ -613,6 +646,7 @@ fn wait_reasons_name_dependencies_and_requirements() {
         status,
     };
     assert_eq!(harness.wait_reasons(run, Some("b")), [upstream]);
+
     let workers = vec![(
         "w7".into(),
         UnschedulableReason::InsufficientCpu { cpu_millis: 1_000 },
@@ -630,6 +664,7 @@ fn wait_reasons_name_dependencies_and_requirements() {
         harness.wait_reasons(run, Some("nope")),
         [WaitReason::NoSuchStep]
     );
+
     let run_reasons = harness.wait_reasons(run, None);
     assert!(run_reasons.contains(&WaitReason::Step {
         path: "big".into(),
@@ -665,6 +700,7 @@ fn only_started_trials_are_reported_as_running() {
             view.counts(),
         )
     };
+
     let (nodes, steps, counts) = summarize(view);
     let leased = NodeStatus::Leased;
     let ready = NodeStatus::Ready;
@@ -674,10 +710,12 @@ fn only_started_trials_are_reported_as_running() {
         (steps[0], counts.active, counts.waiting),
         ((leased, None), 3, 1)
     );
+
     let (nodes, steps, counts) = summarize(view.with_running(&running));
     assert_eq!(nodes, [(leased, 1), (ready, 0), (ready, 0), (waiting, 0)]);
     assert_eq!(steps[..2], [(leased, Some(WallTime(7))), (ready, None)]);
     assert_eq!((counts.active, counts.waiting), (1, 3));
+
     let reasons = crate::query::wait_reasons(&harness.state, &running, run, Some("b"));
     assert!(
         matches!(
@@ -689,6 +727,7 @@ fn only_started_trials_are_reported_as_running() {
         ),
         "{reasons:?}"
     );
+
     let status = waiting;
     let reasons = crate::query::wait_reasons(&harness.state, &running, run, Some("d"));
     assert_eq!(

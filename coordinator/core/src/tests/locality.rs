@@ -28,6 +28,7 @@ fn setup(size: u64) -> (Harness, RunNo) {
     for (task, pattern) in graph.tasks[2..].iter_mut().zip(["data/b*", "./data/big"]) {
         task.catalog.get.push(pattern.to_owned());
     }
+
     let run = harness.submit(&graph, &[]);
     assert_eq!(worker_name(&harness, "make"), "w8");
     let file = ArtifactFile {

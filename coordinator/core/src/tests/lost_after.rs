@@ -49,10 +49,12 @@ fn expire_at(harness: &mut Harness, second: u64) -> Vec<Fence> {
             unsent: vec![],
         }]
     };
+
     let at = Span::from_secs(second).0;
     assert_eq!(harness.state.next_deadline(), Some(LogTime(at)));
     harness.time = at - 1;
     assert_eq!(harness.apply(lost()), [Reply::Dropped]);
+
     harness.time = at;
     assert_eq!(harness.apply(lost()), [Reply::Done]);
     harness.settle();

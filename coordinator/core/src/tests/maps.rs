@@ -99,11 +99,13 @@ fn a_file_is_given_as_a_reference_and_shown_by_its_name() {
         item.as_ref().and_then(DataRef::name),
         Some("1.txt".as_ref())
     );
+
     harness.run_to_end(&["m.1.s"], &[]);
     assert_eq!(
         harness.inputs["z"]["failed"],
         r#"[{"index": 1, "item": "1.txt"}]"#
     );
+
     let run_log = harness
         .state
         .node_records(RUN)
@@ -141,15 +143,18 @@ fn later_steps_see_only_the_successful_items() {
             &[("y", &value), (&key, file.value.raw_json())],
         );
     }
+
     harness.fail("m.1.t");
     harness.succeed("m.0.t", &[]);
     harness.succeed("m.2.t", &[]);
     assert_eq!(harness.inputs["z"]["y"], "[0, 2]");
+
     let artifacts = harness.running[&harness.fence("z")].scope.artifacts();
     assert_eq!(
         artifacts.iter().map(|it| it.path()).collect::<Vec<_>>(),
         ["0", "2"]
     );
+
     harness.succeed("z", &[]);
     assert_eq!(harness.run_result(RUN), "run ✓");
     assert_eq!(reason(&harness), "1 of 3 items failed (allowed)");
@@ -197,6 +202,7 @@ fn allowed_failures_are_retried_only_on_request() {
         retried(RetrySelection::Failed).err(),
         Some(RetryError::NothingToRun)
     );
+
     for selection in [
         RetrySelection::AllFailed,
         RetrySelection::Named(["m.1".into()].into()),

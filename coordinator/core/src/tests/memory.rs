@@ -49,6 +49,7 @@ fn a_trial_gets_more_memory_until_no_worker_has_more() {
     fail_out_of_memory(&mut harness, "b", 0);
     fail_out_of_memory(&mut harness, "b", GB);
     harness.succeed("b", &[]);
+
     // No worker has more, so this is a failure like any other.
     fail_out_of_memory(&mut harness, "a", 5 * GB);
     assert_eq!(

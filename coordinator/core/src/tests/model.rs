@@ -47,6 +47,7 @@ impl Model<'_> {
                 .condition(number, node)
                 .is_some_and(|it| it.finalizer.is_some())
         };
+
         let is_step = |node: &NodeNo| !section.kind(*node).is_terminal() && !is_finalizer(*node);
         // Whether the section fails and what it has written, when its finalizers start.
         let mut at_end: Option<(bool, RankedValues)> = None;
@@ -63,6 +64,7 @@ impl Model<'_> {
                 {
                     continue;
                 }
+
                 let mut view = RankedValues::new();
                 for (from, _) in incoming.iter() {
                     overlay(&mut view, &views[from]);
@@ -78,6 +80,7 @@ impl Model<'_> {
                     {
                         continue;
                     }
+
                     let (_, written) = at_end.get_or_insert_with(|| {
                         let fails = |no| fails_section(section, no, &statuses, &bypassed);
                         (section.nodes().filter(is_step).any(fails), result.clone())
@@ -85,6 +88,7 @@ impl Model<'_> {
                     overlay(&mut view, written);
                     is_reached = true;
                 }
+
                 let mut inputs = visible.clone();
                 inputs.extend(
                     view.iter()
@@ -97,6 +101,7 @@ impl Model<'_> {
                     (true, None) => (Failed, Values::new()),
                     _ => (Skipped, Values::new()),
                 };
+
                 if is_reached && condition_value == Some(false) && !is_finalizer(node) {
                     bypassed.insert(node);
                 }
@@ -118,6 +123,7 @@ impl Model<'_> {
                 }
             }
         }
+
         let result = result
             .into_iter()
             .map(|(name, (_, value, list))| (name, (value, list)));
@@ -148,6 +154,7 @@ impl Model<'_> {
                     };
                     inputs = own;
                 }
+
                 let path = self.graph.path(number, node, indices);
                 let (succeeds, outputs) = (self.task_outcome)(&path);
                 self.inputs.insert(path, inputs);
@@ -179,6 +186,7 @@ impl Model<'_> {
                     all_succeed &= succeeds;
                     merge(&mut merged, outputs);
                 }
+
                 if all_succeed {
                     (Succeeded, merged)
                 } else {
@@ -229,6 +237,7 @@ impl Model<'_> {
                     if !succeeds {
                         return (Failed, carried);
                     }
+
                     if break_on
                         .as_ref()
                         .and_then(|name| own.get(name))
@@ -272,6 +281,7 @@ impl Model<'_> {
         else {
             unreachable!("the caller checked the mode")
         };
+
         let Some(items) = map_items(spec, inputs) else {
             return (Failed, Values::new());
         };
@@ -283,6 +293,7 @@ impl Model<'_> {
                 let fields = item.as_object().into_iter().flatten();
                 own.extend(fields.map(|(key, value)| (key.clone(), text_of(value))));
             }
+
             own.extend(spec.iterate_as.clone().map(|name| (name, text_of(item))));
             own.extend(index_as.clone().map(|name| (name, index.to_string())));
             let item_indices = append_index(indices, index as u32);
@@ -291,18 +302,21 @@ impl Model<'_> {
                 failed.push(json!({ "index": index, "item": item }));
                 continue;
             }
+
             for (name, (value, is_list)) in outputs {
                 let slot = merged.entry(name).or_default();
                 slot.0.push(value);
                 slot.1 |= is_list;
             }
         }
+
         let allowed = allowance
             .as_ref()
             .map_or(0, |allowance| allowance.max.unwrap_or(u32::MAX));
         if failed.len() > allowed as usize {
             return (Failed, Values::new());
         }
+
         let written = merged.into_iter().map(|(name, (values, is_list))| {
             let value = if is_list {
                 format!("[{}]", values.join(", "))
@@ -325,6 +339,7 @@ impl Model<'_> {
             }
             merge(&mut written, outputs);
         }
+
         if let Some(allowance) = allowance {
             written.insert(
                 allowance.failures_as.clone(),
@@ -358,6 +373,7 @@ fn map_items(spec: &MapItems, inputs: &BTreeMap<String, String>) -> Option<Vec<J
             combinations
         }
     };
+
     Some(match spec.batch {
         Some(size) => items.chunks(size as usize).map(Json::from).collect(),
         None => items,

@@ -106,16 +106,19 @@ fn run_ids_and_request_ids_do_not_collide() {
             }
         );
     }
+
     let cancel = |namespace| Command::Cancel {
         namespace,
         request: RequestId(8),
         run: run.clone(),
         reason: String::new(),
     };
+
     assert_eq!(
         apply(&mut harness, cancel(Namespace::DEFAULT)),
         Reply::Refused(Refusal::NoSuchRun { run: run.clone() })
     );
+
     apply(&mut harness, cancel(etl));
     assert_eq!(harness.cancels, [harness.fence("etl")]);
 }
@@ -127,6 +130,7 @@ fn each_namespace_has_its_own_history() {
         submit(&mut harness, namespace, "r", &graph(&[task("a")]));
         harness.succeed("a", &[]);
     }
+
     apply(
         &mut harness,
         Command::Archived {
@@ -150,6 +154,7 @@ fn staged_payloads_and_their_capacity_are_not_shared() {
     let (mut harness, [ml, etl]) = two_teams();
     let steps = graph(&[task("a")]);
     let bytes = graph::encode(&steps);
+
     // A payload counts twice.
     let capacity = (Threshold::RefuseAll.bytes(&harness.state.ruleset) - footprint::PAYLOAD) / 2;
     let digest = Digest::of(&bytes);
@@ -166,6 +171,7 @@ fn staged_payloads_and_their_capacity_are_not_shared() {
         total,
         bytes: bytes.clone(),
     };
+
     let commands = vec![
         stage(&etl, Digest([1; 32]), capacity),
         stage(&etl, digest, total),
@@ -179,6 +185,7 @@ fn staged_payloads_and_their_capacity_are_not_shared() {
         ),
         "{replies:?}"
     );
+
     let replies = [etl, ml].map(|namespace| {
         let submit = submission(&mut harness, &namespace, "r", &steps, None);
         apply(
@@ -221,6 +228,7 @@ fn pools_and_mutexes_are_not_shared() {
     let mut paths = harness.running_paths();
     paths.sort_unstable();
     assert_eq!(paths, ["a", "b", "c"]);
+
     let seen = [&ml, &etl].map(|namespace| {
         let pool = harness.state.within(namespace).pools().remove(0);
         (
@@ -242,6 +250,7 @@ fn a_success_triggers_only_the_pipelines_of_its_namespace() {
         );
         deploy(&mut harness, namespace, "report", &["load"]);
     }
+
     let deployment = RunDeployment {
         pipeline: "load".into(),
         version: 1,
@@ -277,6 +286,7 @@ fn a_run_cannot_be_the_child_of_one_in_another_namespace() {
     else {
         panic!("the step needs a child")
     };
+
     let [foreign, own] = [etl, ml].map(|namespace| {
         let deployment = RunDeployment {
             pipeline: "report".into(),
@@ -306,6 +316,7 @@ fn a_full_outbox_drops_only_its_own_alerts() {
         state.ruleset.pending_alerts = 1;
         state.ruleset.alerts_operator = true;
     }
+
     for (namespace, id) in [(&ml, "a"), (&etl, "b"), (&etl, "c")] {
         submit(&mut harness, namespace, id, &graph(&[task("a")]));
         harness.fail("a");
@@ -330,6 +341,7 @@ fn a_namespace_is_removed_after_its_pipelines_and_then_accepts_nothing() {
             reason,
         })
     };
+
     apply(
         &mut harness,
         Command::SetPool {
@@ -343,6 +355,7 @@ fn a_namespace_is_removed_after_its_pipelines_and_then_accepts_nothing() {
         apply(&mut harness, remove.clone()),
         refused(NamespaceRefusal::NotEmpty)
     );
+
     apply(
         &mut harness,
         PipelineChange::Remove.into_command(ml.clone(), "p"),

@@ -56,6 +56,7 @@ fn steps_run_where_their_resources_and_labels_are() {
     let mut paths = harness.running_paths();
     paths.sort_unstable();
     assert_eq!(paths, ["a", "b", "d", "e"], "both GPUs are in use");
+
     for path in ["a", "b", "d"].iter() {
         assert_runs_on(&harness, path, "w8");
     }
@@ -77,6 +78,7 @@ fn steps_run_where_their_resources_and_labels_are() {
         workers: vec![("w7".into(), none), ("w8".into(), in_use)],
     };
     assert_eq!(harness.wait_reasons(run, Some("c"))[0], expected);
+
     harness.succeed("a", &[]);
     assert_runs_on(&harness, "c", "w8");
 }
@@ -95,6 +97,7 @@ fn a_step_is_unschedulable_until_a_matching_worker_joins() {
         all.map(|(step, _)| step.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(unschedulable(&harness), ["b", "c"]);
+
     harness.apply(vec![Command::Hello(gpu_worker(2, 3))]);
     harness.settle();
     assert_eq!(unschedulable(&harness), ["c"]);
@@ -111,6 +114,7 @@ fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
             ..hello(WorkerId(7), 1, 9)
         }
     };
+
     harness.apply(vec![
         Command::leader_up(),
         Command::Hello(with_lifetime(100)),
@@ -123,6 +127,7 @@ fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
         }
         graph
     };
+
     let run = harness.submit(&limited(&[0, 50, 100, 101]), &[]);
     let mut paths = harness.running_paths();
     paths.sort_unstable();
@@ -131,6 +136,7 @@ fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
         ["0s", "100s", "50s"],
         "a step without a time limit fits"
     );
+
     let WaitReason::Unschedulable { workers, .. } = &harness.wait_reasons(run, Some("101s"))[0]
     else {
         panic!("it fits")
@@ -141,6 +147,7 @@ fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
             remaining: Span::from_secs(100)
         }
     );
+
     harness.time += 60_000_000;
     // Reconnecting does not extend its lifetime.
     harness.apply(vec![Command::Hello(with_lifetime(100))]);
@@ -150,6 +157,7 @@ fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
         "{:?}",
         harness.running_paths()
     );
+
     let WaitReason::Unschedulable { workers, .. } = &harness.wait_reasons(run, Some("50s"))[0]
     else {
         panic!("it fits")
@@ -160,6 +168,7 @@ fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
             remaining: Span::from_secs(40)
         }
     );
+
     harness.apply(vec![Command::Hello(hello(WorkerId(8), 1, 1))]);
     harness.settle();
     assert_runs_on(&harness, "50s", "w8");
@@ -178,6 +187,7 @@ fn a_local_worker_matches_every_label_and_resource() {
     let step = task("a").resource("licences", 3).requires("zone", "a");
     harness.submit(&graph(&[step, task("b").resource("licences", 3)]), &[]);
     assert_eq!(harness.running_paths(), ["a"], "five licences in all");
+
     harness.succeed("a", &[]);
     assert_eq!(harness.running_paths(), ["b"]);
 }
@@ -198,6 +208,7 @@ fn runs_of_one_priority_share_the_workers() {
         harness.succeed(&first, &[]);
         served.push(first);
     }
+
     assert_eq!(
         served,
         ["a1", "a2", "b1", "a3", "b2", "a4", "a5"],
@@ -229,6 +240,7 @@ fn waiting_steps_are_counted_by_requirement() {
     for (task, seconds) in graph.tasks.iter_mut().zip(1..=10) {
         task.time_limit = Some(Span::from_secs(seconds));
     }
+
     harness.submit(&graph, &[]);
     let demands = harness.state.demand();
     let demands: Vec<_> = demands
@@ -241,6 +253,7 @@ fn waiting_steps_are_counted_by_requirement() {
         [(4, 1, None), (1, 1_000, limit), (1, 9_000, None)],
         "6 CPUs exist"
     );
+
     let demand = &harness.state.demand()[0];
     assert_eq!(demand.placement.amounts, [("gpus".to_owned(), 3)]);
     assert_eq!(
@@ -257,6 +270,7 @@ fn waiting_steps_are_counted_by_requirement() {
             ..UnavailableWorkers::default()
         }
     );
+
     harness.apply(vec![Command::Drain {
         worker: WorkerId(8),
         enabled: true,

@@ -66,6 +66,7 @@ fn a_mutex_serializes_trials_across_runs() {
     let mut paths = harness.running_paths();
     paths.sort_unstable();
     assert_eq!(paths, ["a", "c", "d"], "the others take no cpu");
+
     let expected = waits_for(PoolId::mutex("db"), Some(1), &["run-1/a"]);
     assert_eq!(harness.wait_reasons(second, Some("e"))[0], expected);
     harness.succeed("a", &[]);
@@ -109,6 +110,7 @@ fn a_pool_follows_its_size_without_stopping_trials() {
     set_pool(&mut harness, Some(1));
     harness.succeed("a", &[]);
     assert_eq!(harness.running_paths(), ["b"]);
+
     harness.succeed("b", &[]);
     assert_eq!(harness.running_paths(), ["c"]);
     set_pool(&mut harness, None);

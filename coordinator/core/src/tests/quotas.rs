@@ -212,11 +212,13 @@ fn runs_beyond_the_quota_start_in_order() {
         ),
         "{reasons:?}"
     );
+
     harness.cancel(b);
     assert_eq!(
         (harness.run_result(b), harness.running_paths()),
         ("run ⊘", vec!["a"])
     );
+
     harness.succeed("a", &[]);
     assert_eq!(harness.running_paths(), ["c"]);
     harness.configure("default", &[LiveRuns(Some(2))]);
@@ -258,6 +260,7 @@ fn a_shared_worker_reveals_neither_secrets_nor_faults_of_other_namespaces() {
     let step = [task("a").requires("secret/KEY", "yes")];
     let [run, _] = ["etl", "ml"].map(|namespace| harness.submit_to(namespace, &step));
     assert_eq!((harness.leases_in("etl"), harness.leases_in("ml")), (0, 1));
+
     let missing = UnschedulableReason::LabelMismatch {
         key: "secret/KEY".to_owned(),
         value: None,

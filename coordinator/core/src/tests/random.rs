@@ -66,6 +66,7 @@ pub fn random_steps(rng: &mut Rng, depth: u32) -> Vec<Step> {
                 needs.retain(|_| rng.chance(40));
                 step = step.needs(&needs);
             }
+
             let targets = ["success", "fail"];
             let end = targets[usize::from(rng.chance(30))];
             match later.first() {
@@ -73,6 +74,7 @@ pub fn random_steps(rng: &mut Rng, depth: u32) -> Vec<Step> {
                 None if rng.chance(40) => step = step.next(end),
                 None => {}
             }
+
             // A handler is a later step of the same chain, or a terminal.
             if rng.chance(35) {
                 step = match later.get(1 + rng.below(2) as usize) {
@@ -83,12 +85,14 @@ pub fn random_steps(rng: &mut Rng, depth: u32) -> Vec<Step> {
             steps.push(step);
         }
     }
+
     for step in &mut steps {
         if rng.chance(10) {
             let conditions = ["off", "flag", "no", "absent", "out1"];
             *step = step.clone().when(conditions[rng.below(5) as usize]);
         }
     }
+
     for when in ["always()", "failure()"] {
         if rng.chance(15) {
             let step = random_step(rng, when, depth).when(when);
@@ -99,6 +103,7 @@ pub fn random_steps(rng: &mut Rng, depth: u32) -> Vec<Step> {
             });
         }
     }
+
     // If `next` and `on_failure` lead to one step, only `next` is kept.
     for step in &mut steps {
         if step.on_failure == step.next {
@@ -119,6 +124,7 @@ fn random_step(rng: &mut Rng, name: &str, depth: u32) -> Step {
             } else {
                 step
             };
+
             let step = if rng.chance(20) { step.batch(2) } else { step };
             let max = [Some(1), None][rng.below(2) as usize];
             let step = if rng.chance(40) {
@@ -126,11 +132,13 @@ fn random_step(rng: &mut Rng, name: &str, depth: u32) -> Step {
             } else {
                 step
             };
+
             let step = if rng.chance(30) {
                 step.with_reducer()
             } else {
                 step
             };
+
             if rng.chance(30) {
                 step.max_parallel(1 + rng.below(2) as u32)
             } else {
@@ -214,6 +222,7 @@ fn task_outcome(seed: u64, path: &str) -> (u32, Vec<(String, String)>) {
     } else {
         0
     };
+
     let mut writes = BTreeMap::new();
     for _ in 0..rng.below(3) {
         let tilde = if rng.chance(30) { "~" } else { "" };
@@ -225,6 +234,7 @@ fn task_outcome(seed: u64, path: &str) -> (u32, Vec<(String, String)>) {
         };
         writes.insert(format!("out{name}"), (tilde, value));
     }
+
     let writes = writes
         .into_iter()
         .map(|(name, (tilde, value))| (format!("{tilde}{name}"), value));
@@ -261,6 +271,7 @@ pub fn with_model_result(
         });
         (is_retried || failing < attempts[&step], values.collect())
     };
+
     let mut model = Model {
         graph,
         task_outcome: &outcome_of,
@@ -300,6 +311,7 @@ pub fn random_event(harness: &mut Harness, rng: &mut Rng, seed: u64) {
     if is_paused || running.is_empty() {
         harness.pause(RunNo(1), (!running.is_empty()).then_some("anna"));
     }
+
     if running.is_empty() || rng.chance(10) {
         if let Some(deadline) = harness.state.next_deadline() {
             harness.time = harness.time.max(deadline.0);
@@ -307,6 +319,7 @@ pub fn random_event(harness: &mut Harness, rng: &mut Rng, seed: u64) {
         harness.apply(vec![Command::Continue]);
         return;
     }
+
     let fence = running[rng.below(running.len() as u64) as usize];
     if rng.chance(8) {
         return harness.return_lease(fence);
@@ -314,6 +327,7 @@ pub fn random_event(harness: &mut Harness, rng: &mut Rng, seed: u64) {
     if rng.chance(4) {
         return harness.restart_worker(2 + rng.below(3) as u32);
     }
+
     let start = &harness.running[&fence];
     let (failing, writes) = task_outcome(seed, &start.name.path);
     if start.name.attempt <= failing {
@@ -339,6 +353,7 @@ fn run_seed(seed: u64, ruleset: Ruleset) {
     while !harness.ended.contains_key(&run) {
         random_event(&mut harness, &mut rng, seed);
     }
+
     for record in records(&harness, run).iter() {
         check_parameters(&harness, record, seed);
     }
@@ -381,11 +396,13 @@ pub fn check_against_model(
             "seed {seed}: what {path} sees"
         );
     }
+
     let status = if succeeds {
         RunStatus::Succeeded
     } else {
         RunStatus::Failed
     };
+
     assert_eq!(harness.ended[&run], status, "seed {seed}");
     let mut actual = BTreeMap::new();
     for record in records(harness, run) {
@@ -397,18 +414,21 @@ pub fn check_against_model(
         let outputs: BTreeMap<_, _> = outputs.collect();
         actual.insert(record.path.to_string(), (record.status, outputs));
     }
+
     let plain = |values: Values| -> BTreeMap<String, String> {
         values
             .into_iter()
             .map(|(name, (value, _))| (name, value))
             .collect()
     };
+
     let ends: BTreeMap<_, _> = model
         .results
         .iter()
         .map(|(path, (end, written))| (path.clone(), (*end, plain(written.clone()))))
         .collect();
     assert_eq!(actual, ends, "seed {seed}");
+
     let record = harness
         .state
         .run(run)
@@ -451,6 +471,7 @@ fn check_parameters(harness: &Harness, record: &NodeRecord, seed: u64) {
                 record.path
             );
         }
+
         let missing = inputs
             .keys()
             .find(|name| !is_omitted(name) && !reported.contains_key(&***name));
@@ -496,6 +517,7 @@ fn a_run_ends_wherever_it_meets_the_state_limit() {
         };
         let mut harness = Harness::with_ruleset(3, ruleset);
         let run = harness.submit(&graph, &PARAMETERS);
+
         // Half of the runs are abandoned as soon as they grow after their stop.
         let footprint = harness.state.footprint(&Namespace::DEFAULT);
         let limit = if seed % 2 == 0 {
@@ -527,6 +549,7 @@ fn check_same_run_log(harness: &mut Harness, run: RunNo, seed: u64) {
             .expect("the run is not archived")
             .collect()
     };
+
     let original_entry = reported(&harness.state);
     let restored_entry = reported(&restored);
     for (original_entry, restored_entry) in original_entry.iter().zip(&restored_entry) {
@@ -556,6 +579,7 @@ fn a_restored_state_gives_the_same_run_log() {
                 1 => harness.lose_trial(&path),
                 _ => harness.finish(fence, TrialStatus::Succeeded, &writes),
             }
+
             if rng.chance(10) {
                 check_same_run_log(&mut harness, run, seed);
             }
@@ -582,6 +606,7 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
                 random_event(&mut harness, &mut rng, seed);
             }
         }
+
         if harness.ended.contains_key(&run) {
             continue;
         }
@@ -598,6 +623,7 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
                 harness.apply(vec![Command::Continue]);
                 harness.settle();
             }
+
             let running: Vec<_> = harness
                 .running
                 .iter()
@@ -616,6 +642,7 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
                     is_finalizer != harness.cancels.contains(fence),
                     "seed {seed}: {path}"
                 );
+
                 match rng.below(3) {
                     0 if !is_finalizer => harness.return_lease(*fence),
                     1 => harness.finish(*fence, TrialStatus::Failed(ExitReason::Code(1)), &[]),
@@ -624,6 +651,7 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
             }
             is_first = false;
         }
+
         assert_eq!(
             harness.ended.get(&run),
             Some(&RunStatus::Cancelled),

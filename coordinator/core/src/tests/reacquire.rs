@@ -75,9 +75,11 @@ fn a_trial_that_is_still_held_continues_under_its_fence() {
         (usage(&harness, 0), harness.fence("a"), harness.fence("b")),
         ((2, 2_000), a, b)
     );
+
     harness.run_to_end(&[], &[]);
     let run = dagmar_common::ids::RunNo(1);
     assert_eq!(harness.ended.get(&run), Some(&RunStatus::Succeeded));
+
     let lost = AttemptStatus::Lost;
     let done = AttemptStatus::Succeeded;
     assert_eq!(attempts(&harness, run), [lost, done, lost, done]);
@@ -118,6 +120,7 @@ fn a_trial_granted_to_another_worker_is_killed() {
         (harness.fence("a"), harness.fence("b")),
         (regranted, Fence(2))
     );
+
     harness.finish(Fence(1), TrialStatus::Succeeded, &[]);
     assert_eq!(
         harness.acks.last(),
@@ -143,6 +146,7 @@ fn another_incarnation_or_worker_reacquires_no_lease() {
         "an unknown incarnation is ignored"
     );
     assert_eq!(usage(&harness, 0), (0, 0));
+
     let mut other = hello(WorkerId(8), 1, 2);
     other.local_session = None;
     let incarnation = nth_incarnation(1);

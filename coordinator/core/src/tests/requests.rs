@@ -41,10 +41,12 @@ fn a_repeated_request_gets_the_original_reply_for_a_day() {
         harness.apply(vec![Command::Submit(one.clone())]),
         [submitted("one", 1)]
     );
+
     let mut other = one.clone();
     other.run = RunId::new("two");
     let reused = Reply::Refused(Refusal::RequestReused);
     assert_eq!(harness.apply(vec![Command::Submit(other)]), [reused]);
+
     harness.time += REQUEST_DEDUP_TTL.0;
     let taken = Reply::Refused(Refusal::RunIdTaken {
         run: RunId::new("one"),
@@ -75,6 +77,7 @@ fn a_large_graph_is_staged_in_chunks() {
     let bytes = graph::encode(&built);
     let digest = Digest::of(&bytes);
     assert!(bytes.len() > 2 * STAGE_CHUNK_BYTES);
+
     let mut harness = Harness::new(1);
     let mut submit = harness.submission("large", &built, &[]);
     submit.graph = Payload::Staged(digest);
@@ -83,6 +86,7 @@ fn a_large_graph_is_staged_in_chunks() {
         harness.apply(vec![Command::Submit(submit.clone())]),
         [refused]
     );
+
     for (number, chunk) in bytes.chunks(STAGE_CHUNK_BYTES).enumerate() {
         let offset = (number * STAGE_CHUNK_BYTES) as u64;
         let part = StagedPart::Graph;
@@ -95,16 +99,19 @@ fn a_large_graph_is_staged_in_chunks() {
             total,
             bytes: chunk.to_vec(),
         };
+
         // Every chunk is sent twice, as after a lost answer.
         assert_eq!(
             harness.apply(vec![stage.clone(), stage]),
             [Reply::Done, Reply::Done]
         );
     }
+
     assert_eq!(
         harness.apply(vec![Command::Submit(submit)]),
         [submitted("large", 1)]
     );
+
     harness.settle();
     assert_eq!(harness.ended.get(&RunNo(1)), Some(&RunStatus::Succeeded));
 }
@@ -141,6 +148,7 @@ fn validation_of_a_staged_graph_ignores_cached_graphs() {
         drop(held);
         replies
     };
+
     let refused = Reply::Refused(Refusal::NotStaged);
     for is_in_memory in [false, true] {
         assert_eq!(
@@ -148,12 +156,14 @@ fn validation_of_a_staged_graph_ignores_cached_graphs() {
             [submitted("again", 2)],
             "held: {is_in_memory}"
         );
+
         let other = graph::encode(&graph(&[stub("b")]));
         assert_eq!(
             submit_staged(&other, is_in_memory),
             std::slice::from_ref(&refused),
             "held: {is_in_memory}"
         );
+
         let garbage_replies = submit_staged(&vec![0xff; valid.len()], is_in_memory);
         let is_invalid = matches!(
             garbage_replies[..],
@@ -182,9 +192,11 @@ fn an_abandoned_upload_can_be_restarted() {
             bytes: bytes[from..to].to_vec(),
         }
     };
+
     assert_eq!(harness.apply(vec![stage(0, 7)]), [Reply::Done]);
     let gap = Reply::Refused(Refusal::NotStaged);
     assert_eq!(harness.apply(vec![stage(8, bytes.len())]), [gap]);
+
     let rest = vec![stage(0, 20), stage(20, bytes.len())];
     assert_eq!(harness.apply(rest), [Reply::Done, Reply::Done]);
     let mut submit = harness.submission("staged", &built, &[]);
@@ -240,9 +252,11 @@ fn an_archived_run_leaves_its_summary() {
         runs: vec![run],
     }]);
     assert!(harness.state.run(run).is_some(), "it has not ended");
+
     harness.succeed("a", &[]);
     let archive = Effect::Archive { run };
     assert!(harness.applied.effects.contains(&archive));
+
     harness.apply(vec![Command::leader_up()]);
     assert!(
         harness.applied.effects.contains(&archive),
@@ -256,12 +270,14 @@ fn an_archived_run_leaves_its_summary() {
         [Reply::Created(2)]
     );
     assert!(harness.state.run(run).is_none());
+
     let summary = harness
         .state
         .within_default()
         .find_summary(&id)
         .expect("a summary stays");
     assert_eq!(summary.status, RunStatus::Succeeded);
+
     let cancel = Command::Cancel {
         namespace: Namespace::DEFAULT,
         request: RequestId(99),
@@ -322,11 +338,13 @@ fn the_lookup_and_the_summaries_together_keep_ids_unique() {
             .apply(vec![Command::Submit(SubmitRun { history, ..submit })])
             .remove(0)
     };
+
     let taken = |id| {
         Reply::Refused(Refusal::RunIdTaken {
             run: RunId::new(id),
         })
     };
+
     let archived = Some((RunStatus::Succeeded, Default::default()));
     assert_eq!(
         submit("run-2", 1, None),
@@ -380,11 +398,13 @@ fn ids_stay_unique_however_far_behind_the_proposers_are() {
                 batches.push(ids);
                 continue;
             }
+
             let id = if rng.chance(50) {
                 "a".to_owned()
             } else {
                 format!("a-{}", rng.below(40))
             };
+
             let position = batches.len().saturating_sub(rng.below(4) as usize);
             let history = lookup(&batches, position, &id);
             let is_generated_id = rng.chance(50);
@@ -428,6 +448,7 @@ fn a_stale_submission_is_repeated_under_its_request_id() {
     submit.history = HistoryLookup::default();
     let stale = harness.apply(vec![Command::Submit(submit.clone())]);
     assert_eq!(stale, [Reply::Refused(Refusal::StaleHistory)]);
+
     let run = Some((RunStatus::Succeeded, Default::default()));
     submit.history = HistoryLookup {
         position: HistoryPosition(4),
@@ -438,6 +459,7 @@ fn a_stale_submission_is_repeated_under_its_request_id() {
         harness.apply(vec![Command::Submit(submit.clone())]),
         [submitted("run-1-8", 5)]
     );
+
     // The reply was lost, and the run has been archived since.
     submit.history.last_suffix = 8;
     assert_eq!(
@@ -453,6 +475,7 @@ fn nothing_starts_while_a_run_is_paused() {
     let run = harness.submit(&built, &[]);
     let other = harness.submit(&graph(&[task("x").cpus(2_000)]), &[]);
     assert_eq!(harness.running_paths(), ["a"]);
+
     harness.pause(run, Some("anna"));
     let record = harness.state.run(run).expect("it is live").record();
     assert_eq!(record.state(), dagmar_common::record::RunState::Paused);
@@ -461,10 +484,12 @@ fn nothing_starts_while_a_run_is_paused() {
         harness.wait_reasons(run, None)[0],
         WaitReason::RunPaused { by: "anna".into() }
     );
+
     harness.succeed("a", &[]);
     assert_eq!(harness.running_paths(), ["x"], "another run continues");
     harness.succeed("x", &[]);
     assert!(harness.ended.contains_key(&other) && harness.running_paths().is_empty());
+
     harness.pause(run, None);
     assert!(!harness.running_paths().is_empty(), "the run resumes");
     harness.pause(run, Some(""));

@@ -123,6 +123,7 @@ fn a_chain_stays_on_the_worker_that_has_its_process() {
             ..hello(worker, 1, 2)
         })
     };
+
     let mut harness = Harness::empty();
     harness.apply(vec![
         Command::leader_up(),

@@ -35,11 +35,13 @@ pub fn imported_steps(
             .node_records(run)
             .expect("the run is not archived")
     };
+
     let mut planner = RetryPlanner::new(graph, selection);
     let folded = folded(run_log());
     for entry in folded.iter() {
         planner.push(entry);
     }
+
     let mut plan = planner.finish()?;
     for entry in folded {
         plan.push(entry).expect("a record can be encoded");
@@ -96,6 +98,7 @@ pub fn retried_with(
             number: run
         }]
     );
+
     next.settle();
     Ok(next)
 }
@@ -177,6 +180,7 @@ fn a_rerun_handler_receives_the_reused_failure() {
             .as_ref()
             .map(|preceding| preceding.failures.to_string())
     };
+
     let first = reported(&harness);
     assert!(
         first
@@ -184,6 +188,7 @@ fn a_rerun_handler_receives_the_reused_failure() {
             .is_some_and(|reported| reported.contains("exit 1")),
         "{first:?}"
     );
+
     harness.succeed("h", &[]);
     let next = retried(&harness, &graph, named(&["h"])).expect("a retry");
     assert_eq!(reported(&next), first);
@@ -306,6 +311,7 @@ fn a_non_idempotent_step_keeps_its_result() {
     check(&chain, &["pay"], RetrySelection::Failed, Ok("pay z"));
     check(&chain, &[], named(&["a"]), Ok("a z"));
     check(&chain, &[], named(&["a", "pay"]), Ok("a pay z"));
+
     // A step that was cancelled while it ran may have done its work.
     let graph = graph(&[
         task("a").next("pay"),
@@ -320,6 +326,7 @@ fn a_non_idempotent_step_keeps_its_result() {
     let mut next = retried(&harness, &graph, named(&["a"])).expect("a retry");
     next.run_to_end(&[], &[]);
     assert!(!next.inputs.contains_key("pay"), "{:?}", next.inputs.keys());
+
     // The map may have another list, so no result can be kept.
     let mapped = [
         task("a").next("m"),
@@ -351,6 +358,7 @@ fn a_map_merges_reused_results_with_new_ones() {
     harness.run_to_end(&["m.1.s"], &first);
     let mut next = retried(&harness, &graph, RetrySelection::Failed).expect("a retry");
     assert_eq!(next.running_paths(), ["m.1.s"]);
+
     next.succeed("m.1.s", &[("y", "20"), ("~last", "2")]);
     assert_eq!(next.input("z", "y").as_deref(), Some("[10, 20, 30]"));
     assert_eq!(
@@ -374,6 +382,7 @@ fn earlier_attempts_are_kept_and_numbering_continues() {
     );
     assert_eq!(next.running[&fence].name.attempt, 3);
     assert_eq!(next.input("b", "x").as_deref(), Some("7"));
+
     next.finish(fence, TrialStatus::Failed(ExitReason::Code(1)), &[]);
     next.run_to_end(&["b"], &[]);
     let numbers = |harness: &Harness, path: &str| -> Vec<u32> {
@@ -383,6 +392,7 @@ fn earlier_attempts_are_kept_and_numbering_continues() {
             .map(|attempt| attempt.number)
             .collect()
     };
+
     assert_eq!(
         (numbers(&next, "a"), numbers(&next, "b")),
         (vec![1], vec![1, 2, 3, 4])
@@ -394,10 +404,12 @@ fn earlier_attempts_are_kept_and_numbering_continues() {
             ..record(&harness, "a")
         }
     );
+
     let mut last = retried(&next, &graph, RetrySelection::Failed).expect("another retry");
     last.run_to_end(&[], &[]);
     assert_eq!(last.ended[&RunNo(1)], RunStatus::Succeeded);
     assert_eq!(numbers(&last, "b"), [1, 2, 3, 4, 5]);
+
     let view = last.state.run(RunNo(1)).expect("the run is not archived");
     assert_eq!(view.record().generation, 2);
 }
@@ -412,10 +424,12 @@ fn a_cancelled_retry_preserves_unreached_results() {
     harness.run_to_end(&["m.0.n.0.s"], &[]);
     let mut next = retried(&harness, &graph, RetrySelection::Failed).expect("a retry");
     assert_eq!(next.running_paths(), ["m.0.n.0.s"]);
+
     next.cancel(RunNo(1));
     let fence = next.fence("m.0.n.0.s");
     next.finish(fence, TrialStatus::Cancelled, &[]);
     assert_eq!(next.ended[&RunNo(1)], RunStatus::Cancelled);
+
     let mut last = retried(&next, &graph, RetrySelection::Failed).expect("another retry");
     assert_eq!(last.running_paths(), ["m.0.n.0.s"]);
     last.run_to_end(&[], &[]);
@@ -435,6 +449,7 @@ fn retrying_a_cancelled_run_runs_its_unstarted_steps() {
     let fence = harness.fence("m.1.s");
     harness.finish(fence, TrialStatus::Succeeded, &[]);
     assert_eq!(harness.ended[&RunNo(1)], RunStatus::Cancelled);
+
     let mut next = retried(&harness, &graph, RetrySelection::Failed).expect("a retry");
     assert_eq!(next.running_paths(), ["m.2.s"]);
     next.run_to_end(&[], &[]);
@@ -471,6 +486,7 @@ fn an_interrupted_non_idempotent_step_reruns_only_if_selected() {
         let fence = harness.fence(step);
         harness.finish(fence, TrialStatus::Cancelled, &[]);
     }
+
     let mut next = retried(&harness, &graph, RetrySelection::Failed).expect("a retry");
     assert_eq!(next.running_paths(), ["b"]);
     next.run_to_end(&[], &[]);
@@ -480,6 +496,7 @@ fn an_interrupted_non_idempotent_step_reruns_only_if_selected() {
         "{}",
         next.status_line(RunNo(1))
     );
+
     let last = retried(&next, &graph, named(&["a"])).expect("another retry");
     assert_eq!(last.running_paths(), ["a"]);
 }
@@ -500,6 +517,7 @@ fn only_an_archived_run_gets_a_next_generation() {
             steps,
         }))])
     };
+
     let id = RunId::new("run-1");
     let taken = Reply::Refused(Refusal::RunIdTaken { run: id.clone() });
     assert_eq!(
@@ -507,6 +525,7 @@ fn only_an_archived_run_gets_a_next_generation() {
         std::slice::from_ref(&taken),
         "it is still there"
     );
+
     harness.apply(vec![Command::Archived {
         namespace: Namespace::DEFAULT,
         runs: vec![run],
@@ -541,6 +560,7 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
             } else {
                 u64::MAX
             };
+
             while !harness.ended.contains_key(&run) {
                 random::random_event(&mut harness, &mut rng, seed);
                 events_until_cancel = events_until_cancel.saturating_sub(1);
@@ -549,11 +569,13 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
                     events_until_cancel = u64::MAX;
                 }
             }
+
             let is_open = |node: &NodeRecord| match node.status {
                 NodeStatus::Cancelled => true,
                 NodeStatus::Failed => !node.attempts.is_empty(),
                 _ => false,
             };
+
             if !records(&harness, run).iter().any(is_open) {
                 break;
             }
@@ -565,6 +587,7 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
             );
             harness = next.unwrap_or_else(|error| panic!("seed {seed}: {error:?}"));
         }
+
         if harness.ended[&run] == RunStatus::Cancelled {
             // Everything had ended when the cancel came.
             continue;
@@ -601,6 +624,7 @@ fn reused_items_that_lead_to_fail_still_fail() {
         .expect("a step has failed");
     let running: Vec<_> = next.running.keys().copied().collect();
     assert_eq!(running.len(), 1, "the items do not run again");
+
     next.finish(running[0], TrialStatus::Succeeded, &[]);
     assert_eq!(next.ended[&run], RunStatus::Failed);
 }
@@ -626,6 +650,7 @@ fn a_retry_reuses_many_items_at_once() {
     });
     let outcomes: Vec<_> = outcomes.collect();
     assert_eq!(outcomes.len(), 100, "all run at once");
+
     harness.running.clear();
     harness.apply(vec![Command::Outcomes {
         worker: WORKER,
@@ -636,11 +661,13 @@ fn a_retry_reuses_many_items_at_once() {
     let mut next = retried_with(&harness, &graph, &parameters, RetrySelection::Failed)
         .expect("some have failed");
     assert_eq!(next.running_paths(), ["m.30.s", "m.31.s"], "two at once");
+
     let run_log = next.state.node_records(RunNo(1)).expect("the run is live");
     let repeated = run_log
         .filter(|entry| matches!(entry, RunLogEntry::Repeated(_)))
         .count();
     assert_eq!(repeated, 3, "before, between and behind them");
+
     next.run_to_end(&[], &[]);
     assert_eq!(next.ended[&RunNo(1)], RunStatus::Succeeded);
     for (before, current) in records(&harness, RunNo(1))

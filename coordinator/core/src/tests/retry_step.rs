@@ -40,9 +40,11 @@ fn a_failed_item_is_retried_while_others_run() {
     assert_eq!(harness.retry(RUN, "m.0"), Ok(()));
     assert_eq!(harness.running_paths(), ["m.1.s", "m.2.s", "m.0.s"]);
     assert_eq!(harness.running[&harness.fence("m.0.s")].name.attempt, 2);
+
     harness.run_to_end(&[], &[("s", "y", "2")]);
     assert_eq!(harness.inputs["z"]["y"], "[2, 2, 2]");
     assert_eq!(harness.ended[&RUN], RunStatus::Succeeded);
+
     let records = records(&harness, RUN);
     let retried = records
         .iter()
@@ -68,6 +70,7 @@ fn a_retried_item_respects_max_parallel() {
         "m.0",
         "the step does not exist or has not been reached",
     );
+
     harness.succeed("m.1.s", &[]);
     assert_eq!(harness.running_paths(), ["m.0.s"], "before the next item");
     harness.run_to_end(&[], &[]);
@@ -102,11 +105,13 @@ fn a_cancelled_run_reports_all_attempts_of_retried_steps() {
                     .find(|it| it.starts_with(part))
                     .map(str::to_owned)
             };
+
             while let Some(path) = next(&harness) {
                 harness.fail(&path);
             }
             let before = attempts(&harness);
             assert_eq!(harness.retry(RUN, part), Ok(()));
+
             harness.cancel(RUN);
             harness.run_to_end(&[], &[]);
             let after = attempts(&harness);
@@ -141,6 +146,7 @@ fn a_failed_step_is_retried_with_its_downstream_steps() {
     harness.fail("a");
     assert_eq!(harness.status_line(RUN), "a✗ b– ol");
     assert_eq!(harness.retry(RUN, "a"), Ok(()));
+
     harness.succeed("a", &[("x", "7")]);
     assert_eq!(harness.input("b", "x").as_deref(), Some("7"));
     harness.run_to_end(&[], &[]);
@@ -164,10 +170,12 @@ fn succeeded_steps_of_a_retried_item_are_reused() {
                 harness.succeed(path, &[("y", "2")]);
             }
         }
+
         assert_eq!(harness.retry(RUN, "m.0"), Ok(()));
         assert_eq!(harness.running[&harness.fence("m.0.t")].name.attempt, 2);
         assert_eq!(harness.input("m.0.t", "y").as_deref(), Some("1"));
         assert!(!harness.running_paths().contains(&"m.0.s"));
+
         harness.run_to_end(&[], &[("s", "y", "2")]);
         assert_eq!(harness.inputs["z"]["y"], "[1, 2, 2]");
         assert_eq!(harness.ended[&RUN], RunStatus::Succeeded);
@@ -188,6 +196,7 @@ fn a_cancel_after_a_retry_loses_no_result() {
         for path in ["m.0.s", "m.1.s", "m.2.s"] {
             harness.succeed(path, &[]);
         }
+
         for path in ["m.0.t", "m.1.t", "m.2.t"] {
             harness.fail(path);
         }
@@ -210,6 +219,7 @@ fn a_cancel_after_a_retry_loses_no_result() {
             harness.apply(vec![Command::RetryStep(retry), cancel]),
             [Reply::Done, Reply::Done]
         );
+
         harness.settle();
         harness.run_to_end(&[], &[]);
         let records = records(&harness, RUN);
@@ -250,6 +260,7 @@ fn a_failure_with_consequences_cannot_be_retried() {
         "x",
         "the step does not exist or has not been reached",
     );
+
     harness.fail("a");
     assert_refused(&mut harness, "a", handler_started);
     harness.succeed("h", &[]);
@@ -273,6 +284,7 @@ fn a_failure_with_consequences_cannot_be_retried() {
         "a",
         "the final steps of its section have already started",
     );
+
     harness.cancel(RUN);
     assert_refused(&mut harness, "a", "the run is stopping");
 
@@ -325,6 +337,7 @@ fn failures_that_are_retried_at_once_leave_no_trace() {
                         .retain(|path, _| path.split('.').next() != Some(part));
                 }
             }
+
             if !records(&harness, RUN).iter().any(has_failed) {
                 break;
             }
@@ -336,10 +349,12 @@ fn failures_that_are_retried_at_once_leave_no_trace() {
             );
             harness = next.unwrap_or_else(|reason| panic!("seed {seed}: {reason:?}"));
         }
+
         random::with_model_result(&graph, seed, true, |succeeds, outputs, model| {
             random::check_against_model(&harness, RUN, seed, succeeds, outputs, &model);
         });
     }
+
     assert!(
         retried > seeds() / 4 && refused > 0,
         "{retried} steps ran again, {refused} did not"

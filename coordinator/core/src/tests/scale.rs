@@ -88,6 +88,7 @@ impl UncheckedHarness {
             "entry {} changes {changes} nodes",
             self.entries
         );
+
         if self.has_chain {
             assert!(self.hop().is_some(), "no hop in entry {}", self.entries);
             assert!(
@@ -96,6 +97,7 @@ impl UncheckedHarness {
                 self.entries
             );
         }
+
         let mut replies = self.applied.replies.clone();
         replies.truncate(command_count);
         replies
@@ -288,6 +290,7 @@ fn a_run_of_many_tasks_is_cancelled_incrementally() {
         reason,
     }]);
     assert!(harness.is_running(large), "it takes more than one entry");
+
     harness.run_to_end(large);
     let counts = harness
         .state
@@ -305,6 +308,7 @@ fn no_trial_of_a_run_that_is_being_stopped_is_granted() {
     while harness.state.has_agenda() {
         harness.apply(vec![Command::Continue]);
     }
+
     let fence = harness
         .state
         .leases_of(WorkerNo(0))
@@ -327,6 +331,7 @@ fn no_trial_of_a_run_that_is_being_stopped_is_granted() {
         },
     ]);
     assert!(harness.is_running(large), "it takes more than one entry");
+
     while harness.is_running(large) {
         let is_start = |effect: &Effect| matches!(effect, Effect::Start { .. });
         assert!(
@@ -350,6 +355,7 @@ fn all_leases_of_a_worker_can_expire_in_one_entry() {
     while harness.state.has_agenda() {
         harness.apply(vec![Command::Continue]);
     }
+
     let held = harness
         .state
         .workers()
@@ -366,6 +372,7 @@ fn all_leases_of_a_worker_can_expire_in_one_entry() {
         started: Vec::new(),
         unsent: Vec::new(),
     };
+
     let mut remaining = workers;
     while !remaining.is_empty() {
         let replies = harness.apply(remaining.iter().map(|worker| lost(*worker)).collect());
@@ -387,10 +394,12 @@ fn graph_validation_resumes_from_a_snapshot() {
     let Payload::Staged(digest) = harness.stage(&graph) else {
         unreachable!("it was staged")
     };
+
     assert!(
         harness.state.staging[&Namespace::DEFAULT].has_pending_validation(),
         "its checks take more than one entry"
     );
+
     let mut submit = Harness::empty().submission("large", &Graph::default(), &[]);
     submit.graph = Payload::Staged(digest);
     let mut restored = UncheckedHarness::new(1);
@@ -401,6 +410,7 @@ fn graph_validation_resumes_from_a_snapshot() {
             snapshot(&mut restored.state) == chunks,
             "the snapshot round-trips"
         );
+
         restored.entries = harness.entries;
         let replies = harness.apply(vec![Command::Submit(submit.clone())]);
         assert_eq!(
@@ -408,11 +418,13 @@ fn graph_validation_resumes_from_a_snapshot() {
             replies
         );
         assert_eq!(restored.applied.effects, harness.applied.effects);
+
         if replies != [Reply::RetryLater] {
             assert!(round > 1, "{round} rounds");
             break;
         }
     }
+
     let run = harness
         .state
         .within_default()
@@ -436,6 +448,7 @@ fn an_invalid_staged_graph_is_refused_and_discarded() {
     let [Reply::Refused(Refusal::InvalidGraph { reason })] = &replies[..] else {
         panic!("{replies:?}")
     };
+
     assert!(reason.contains("has the same name as another"), "{reason}");
     assert!(
         harness.state.staging[&Namespace::DEFAULT]
@@ -451,6 +464,7 @@ fn a_first_step_gets_the_next_slot_while_another_namespace_has_100_000_queued() 
     while harness.state.has_agenda() {
         harness.apply(vec![Command::Continue]);
     }
+
     assert_eq!(harness.state.totals().ready, 99_999);
     let mut submit = Harness::empty().submission("first", &wide(1), &[]);
     submit.request = RequestId(u128::MAX);

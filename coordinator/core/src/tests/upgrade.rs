@@ -73,12 +73,14 @@ fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
         .windows(name.len())
         .position(|window| window == name)
         .expect("the name is there");
+
     // Changes the wire type in the field's tag, so that the task cannot be decoded.
     let tag = if bytes[text - 3] >= 0x80 {
         text - 3
     } else {
         text - 2
     };
+
     let mut unknown = bytes.clone();
     unknown[tag] |= 0x07;
     let many: Vec<_> = (0..6_000)
@@ -110,6 +112,7 @@ fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
             }
             submit.graph = Payload::Staged(digest);
         }
+
         entries.push(vec![Command::Submit(submit)]);
         let mut effects = Vec::new();
         for entry in entries {
@@ -118,12 +121,14 @@ fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
         }
         (harness.applied.replies[0].clone(), effects)
     };
+
     for is_staged in [false, true] {
         let (new, new_effects) = submit_at_level(LEVEL, &bytes, is_staged);
         let (old, old_effects) = submit_at_level(LEVEL, &unknown, is_staged);
         let Reply::Refused(Refusal::InvalidGraph { reason }) = new else {
             panic!("{new:?}")
         };
+
         assert!(
             reason.contains("too old to support `dagmar-test-level`"),
             "{reason}"
@@ -133,6 +138,7 @@ fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
             "{old:?}"
         );
         assert!(new_effects == old_effects, "staged: {is_staged}");
+
         let (accepted, _) = submit_at_level(TEST_LEVEL, &bytes, is_staged);
         assert!(matches!(accepted, Reply::Submitted { .. }), "{accepted:?}");
     }

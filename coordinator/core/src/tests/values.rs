@@ -69,6 +69,7 @@ fn a_failed_step_passes_on_the_files_of_its_last_attempt() {
         is_executable: false,
         is_stored: true,
     };
+
     let files =
         |harness: &Harness, path: &str| harness.running[&harness.fence(path)].scope.artifacts();
     for content in ["first", "second"] {
@@ -81,6 +82,7 @@ fn a_failed_step_passes_on_the_files_of_its_last_attempt() {
             &[(&output.key, output.value.raw_json())],
         );
     }
+
     assert_eq!(files(&harness, "h"), [Artifact::File(file("second"))]);
     harness.succeed("h", &[]);
     assert_eq!(files(&harness, "last"), [Artifact::File(file("second"))]);
@@ -111,6 +113,7 @@ fn trees_of_a_map_keep_the_order_of_their_items_and_steps() {
             &[(&format!("~{}", output.key), output.value.raw_json())],
         );
     }
+
     let seen = harness.running[&harness.fence("after")].scope.artifacts();
     let expected = ["m.0.first", "m.0.second", "m.1.first", "m.1.second"];
     assert!(
@@ -131,6 +134,7 @@ fn check_items(writes: &[(&str, &str, &str)], expected: &str) {
         let outputs: Vec<_> = outputs.map(|(_, name, value)| (*name, *value)).collect();
         harness.succeed(path, &outputs);
     }
+
     assert_eq!(harness.input("after", "y").as_deref(), Some(expected));
     assert_eq!(
         harness.input("after", "x"),
@@ -172,6 +176,7 @@ fn a_reducer_replaces_the_lists_with_its_results() {
         harness.succeed("m.1.s", &[("y", "4"), ("~z", "4")]);
         (harness, run)
     };
+
     let (mut harness, run) = setup();
     assert_eq!(harness.input("m.0.s", "y").as_deref(), Some("0"));
     harness.succeed("m.0.s", &[("y", "1"), ("~z", "1")]);
@@ -180,6 +185,7 @@ fn a_reducer_replaces_the_lists_with_its_results() {
         Some("[1, 4]")
     );
     assert_eq!(harness.input("m.all.reducer", "x"), None);
+
     let returns = &harness.running[&harness.fence("m.all.reducer")]
         .task
         .returns;
@@ -190,6 +196,7 @@ fn a_reducer_replaces_the_lists_with_its_results() {
             .collect::<Vec<_>>(),
         ["y"]
     );
+
     harness.succeed("m.all.reducer", &[("y", "4")]);
     assert_eq!(harness.input("after", "y").as_deref(), Some("4"));
     assert_eq!(harness.input("after", "z").as_deref(), Some("4"));
@@ -235,6 +242,7 @@ fn a_declared_output_is_a_list_even_if_its_step_is_skipped() {
                 harness.succeed(&format!("m.{item}.y"), &[("a", value)]);
             }
         }
+
         assert_eq!(
             harness.input("after", "a").as_deref(),
             Some("[1, 2]"),
@@ -263,6 +271,7 @@ fn a_map_in_a_map_iterates_over_its_item() {
         &[("xs", "[[1, 2], [3]]")],
     );
     assert_eq!(harness.input("m.0.in.1.s", "x").as_deref(), Some("2"));
+
     for (path, value) in [
         ("m.0.in.0.s", "1"),
         ("m.0.in.1.s", "2"),
@@ -270,6 +279,7 @@ fn a_map_in_a_map_iterates_over_its_item() {
     ] {
         harness.succeed(path, &[("y", value)]);
     }
+
     let record = harness
         .state
         .run(run)
@@ -339,6 +349,7 @@ fn a_map_iterates_over_a_list_in_the_catalog() {
         harness.input("m.1.s", "xs").as_deref(),
         Some(reference.raw_json())
     );
+
     harness.run_to_end(&[], &[]);
     assert_eq!(
         harness.status_line(run),

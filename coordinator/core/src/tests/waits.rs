@@ -110,11 +110,13 @@ fn a_duration_ends_on_time_and_holds_no_worker() {
     );
     advance(&mut harness, 59);
     assert!(harness.running.is_empty());
+
     let description = "waiting until 2023-11-14T22:14:20Z".into();
     assert_eq!(
         harness.wait_reasons(run, Some("w")),
         [WaitReason::Waiting { description }]
     );
+
     advance(&mut harness, 1);
     assert_eq!(harness.running_paths(), ["a"]);
     let ended = record(&harness, run, "w");
@@ -144,6 +146,7 @@ fn a_time_follows_the_wall_clock() {
     harness.wall_offset = -10_000_000;
     advance(&mut harness, 69);
     assert!(harness.ended.is_empty());
+
     advance(&mut harness, 1);
     assert_eq!(harness.run_result(run), "run ✓");
 
@@ -154,6 +157,7 @@ fn a_time_follows_the_wall_clock() {
     harness.restart_worker(1);
     advance(&mut harness, 9);
     assert!(harness.ended.is_empty());
+
     advance(&mut harness, 1);
     assert_eq!(harness.run_result(run), "run ✓");
 
@@ -198,6 +202,7 @@ fn polls_use_no_attempts_and_no_memory() {
         );
         advance(&mut harness, 60);
     }
+
     harness.succeed("p", &[]);
     assert_eq!(harness.run_result(run), "run ✓");
     let attempts = record(&harness, run, "p").attempts;
@@ -258,9 +263,11 @@ fn a_step_gets_one_child_and_ends_with_it() {
     let parent = harness.submit(&graph(&[child_step()]), &[("target", "prod")]);
     harness.pause(parent, Some("anna"));
     assert!(child_request(&harness, parent).is_none());
+
     harness.decision_requests.clear();
     harness.pause(parent, None);
     assert_eq!(harness.decision_requests, [(parent, 0)]);
+
     let ChildRequest {
         parameters,
         parent: link,
@@ -274,6 +281,7 @@ fn a_step_gets_one_child_and_ends_with_it() {
     let child = graph(&[task("x")]);
     assert!(submit_child(&mut harness, &child, &link).is_some());
     assert_eq!(submit_child(&mut harness, &child, &link), None);
+
     let decision = NodeDecision::Error("refused".into());
     let late = Command::Decided {
         run: parent,
@@ -282,6 +290,7 @@ fn a_step_gets_one_child_and_ends_with_it() {
         decision,
     };
     assert_eq!(harness.apply(vec![late]), [Reply::Dropped]);
+
     harness.restart_worker(4);
     assert!(child_request(&harness, parent).is_none());
 

@@ -103,6 +103,7 @@ impl Member {
         let Some(process) = self.process.take() else {
             return false;
         };
+
         // A crash during a write leaves it on the disk, or not.
         if let Some((persist, _)) = process.in_flight
             && rng.one_in(2)
@@ -110,6 +111,7 @@ impl Member {
         {
             write(&mut self.disk.log, &persist);
         }
+
         // A lying disk has written some of what it claimed.
         let written = rng.below(self.unsynced.len() as u64 + 1) as usize;
         for persist in self.unsynced.drain(..).take(written) {
@@ -184,6 +186,7 @@ impl Member {
         {
             self.complete_write(&mut process, persist, &mut output);
         }
+
         while let Some(work) = process.replica.ready() {
             self.perform(&mut process, work, now, rng, &mut output)?;
         }
@@ -200,6 +203,7 @@ impl Member {
         if let Some((meta, _)) = newest {
             log.base = meta.clone();
         }
+
         let config = ReplicaConfig {
             id: self.id,
             seed: rng.below(1 << 40),
@@ -261,12 +265,14 @@ impl Member {
                 process.in_flight = Some((persist, now + latency));
             }
         }
+
         for committed in work.committed {
             let index = committed.index;
             let term = committed.term;
             if index.0 != process.applied.0.0 + 1 {
                 return Err(format!("{index} is applied after {}", process.applied.0));
             }
+
             process.applied = (index, term);
             let data = match committed.body {
                 EntryBody::Data(data) => data.to_vec(),
@@ -276,6 +282,7 @@ impl Member {
                     Vec::new()
                 }
             };
+
             for (outcome, proposed) in process.waiters.on_applied(term, index, data.is_empty()) {
                 match outcome {
                     ProposalOutcome::Applied if proposed != data => {
@@ -289,6 +296,7 @@ impl Member {
             process.state.insert(index, (term, data.clone()));
             output.applied.push((index, term, data));
         }
+
         process.replica.on_applied(process.applied.0);
         for read in work.reads {
             let min_index = process
@@ -324,6 +332,7 @@ impl Member {
         {
             return;
         }
+
         let meta = SnapshotMeta {
             index,
             term,
@@ -335,6 +344,7 @@ impl Member {
         while self.disk.snapshots.len() > 2 {
             self.disk.snapshots.pop_first();
         }
+
         process.replica.on_snapshot_saved(meta);
         let log = &mut self.disk.log;
         log.entries.retain(|entry| entry.index >= index);

@@ -219,11 +219,13 @@ impl Simulation {
             let member_index = self.rng.below(members) as usize;
             self.crash(member_index);
         }
+
         if self.rng.one_in(3_000) {
             for member_index in (0..self.members.len()) {
                 self.crash(member_index);
             }
         }
+
         if self.partitioned_until <= now {
             self.partitions.clear();
             if self.rng.one_in(300) {
@@ -238,6 +240,7 @@ impl Simulation {
                 }
             }
         }
+
         if self.rng.one_in(200) {
             let member_index = self.rng.below(members) as usize;
             let until = now + self.rng.below(150);
@@ -288,6 +291,7 @@ impl Simulation {
             } else {
                 1
             };
+
             for _ in 0..copies {
                 if self.rng.below(100) >= loss_percent {
                     let arrives_at = now + 1 + self.rng.below(self.delay_max);
@@ -299,6 +303,7 @@ impl Simulation {
                 }
             }
         }
+
         for role_state in output.role_states {
             if role_state.role == RaftRole::Leader {
                 let new = self
@@ -307,6 +312,7 @@ impl Simulation {
                 self.totals.elections += u64::from(new);
             }
         }
+
         for (index, term, data) in output.applied {
             self.checker.applied(index, term, &data)?;
         }
@@ -314,6 +320,7 @@ impl Simulation {
             self.totals.acknowledged += 1;
             self.checker.acknowledge(index, &data);
         }
+
         for data in output.dropped {
             self.totals.dropped += 1;
             self.checker.dropped.insert(data);

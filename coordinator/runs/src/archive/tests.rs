@@ -56,6 +56,7 @@ fn an_archive_round_trips() {
         fs::read(archive.logs().join("0")).unwrap(),
         b"what a step wrote"
     );
+
     let run_dir = history.runs_dir().join("greedy-yonath-1608");
     assert_eq!(
         fs::read_dir(run_dir).unwrap().count(),
@@ -83,11 +84,13 @@ fn every_flipped_bit_and_truncation_is_detected() {
             let is_named = refused.message.contains(path.to_str().unwrap());
             assert!(is_named, "{case} of {}: {refused}", path.display());
         };
+
         for bit in 0..intact.len() * 8 {
             let mut damaged = intact.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             refused(&damaged, &format!("bit {bit}"));
         }
+
         for length in 0..intact.len() {
             refused(&intact[..length], &format!("a cut at {length}"));
         }
@@ -129,6 +132,7 @@ fn partial_archives_are_ignored_and_complete_ones_kept() {
             .unwrap()
             .is_none()
     );
+
     let first = write_one(&history, testing::entries());
     let second = write_one(&history, Vec::new());
     assert_eq!(first, second);

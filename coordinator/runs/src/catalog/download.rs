@@ -128,11 +128,13 @@ fn replace_dangling_links(
         else {
             continue;
         };
+
         let target = tree::through_link(path, path, target);
         let next = entries.get(entries.partition_point(|entry| *entry.path < *target));
         if next.is_some_and(|next| next.path.starts_with(&target)) {
             continue;
         }
+
         let (path, raw_path) = artifacts::path_to_wire(path);
         match service.artifact(v1::ArtifactSelector {
             path,
@@ -167,6 +169,7 @@ fn write(
             report.unchanged += 1;
             return false;
         }
+
         if !content.is_available() || matches!(content.location, FileLocation::Bucket(_)) {
             report.skipped += 1;
             if report.skip_reason.is_none() {
@@ -174,6 +177,7 @@ fn write(
             }
             return false;
         }
+
         report.files += 1;
         report.bytes = report.bytes.saturating_add(content.size);
         target.admit(entry)
@@ -193,6 +197,7 @@ fn write(
     } else {
         Existing::Keep
     };
+
     let mut entries = entries.into_iter();
     while entries.len() > 0 {
         let length = batch_length(entries.as_slice());
@@ -212,6 +217,7 @@ fn check_listing(entries: &mut [Entry]) -> Result<(), Error> {
     let Some(index) = (0..entries.len()).find(|index| !is_valid(*index)) else {
         return Ok(());
     };
+
     let path = display_path(&entries[index].path);
     Err(Error::new(
         Code::BadProject,
@@ -311,6 +317,7 @@ impl Destination {
             }
             self.checked_dir = Some(dir.to_owned());
         }
+
         let found = fs::symlink_metadata(self.root.join(path)).ok()?;
         if found.is_dir() {
             return Some("a directory has this name");
@@ -411,6 +418,7 @@ mod tests {
         for name in [".git/hooks", "dir/.git"] {
             fs::create_dir_all(root.join(name)).unwrap();
         }
+
         fs::write(root.join("file"), "mine").unwrap();
         symlink("..", root.join("up")).unwrap();
         symlink(".git", root.join("alias")).unwrap();
@@ -421,9 +429,11 @@ mod tests {
             };
             Destination::new(&root, overwrite).admit(&entry)
         };
+
         assert!(admits("new/deep/a", false) && admits("dir/a", false));
         assert!(admits("new/.git/config", false) && !admits("dir/.git/hooks/pre-commit", true));
         assert!(!admits("file", false) && admits("file", true));
+
         for path in [
             "dir",
             "file/a/b",

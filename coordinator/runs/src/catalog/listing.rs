@@ -134,6 +134,7 @@ impl Listing {
             }
             return self.open_row.replace(artifact);
         }
+
         let complete = self
             .open_row
             .take_if(|it| path_from_wire(&it.path, &it.raw_path) != row);

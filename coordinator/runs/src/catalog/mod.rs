@@ -53,6 +53,7 @@ pub(crate) fn list<B: RunBackend>(
         runs,
         glob.as_ref().map_or(&selection.path, PathFilter::base),
     )?;
+
     // A name that looks like a pattern is taken literally if it exists.
     for filter in std::iter::once(PathFilter::Literal(selection.path.clone())).chain(glob) {
         let mut listing = Listing::new(source, &namespace, filter, request.recursive)?;
@@ -76,6 +77,7 @@ pub(crate) fn find<B: RunBackend>(
     if let Some(file) = namespace.file_parameters.get(&path) {
         path.clone_from(file);
     }
+
     for links in 0..tree::LINKS_MAX {
         let mut overlay = Overlay::new(&runs.0, namespace.layers.iter().cloned(), &path)?;
         let Some(entry) = overlay.next(&runs.0)? else {
@@ -128,6 +130,7 @@ pub(crate) fn read<B: RunBackend>(
             start..start + length,
         ));
     }
+
     let to_error = move |error| Error::storage("read", &path, &error);
     let mut file = ContentReader::new(&runs.0).open(&content)?;
     file.seek(SeekFrom::Start(start)).map_err(&to_error)?;
@@ -182,6 +185,7 @@ impl Selection {
             )
             .with_detail("the path of an artifact is relative, and does not contain `..`"));
         }
+
         Ok(Selection {
             run,
             step: (!step.is_empty()).then_some(step),
@@ -236,6 +240,7 @@ fn similar_path(
     if wanted.len() > COMPARED_BYTES_MAX {
         return Ok(None);
     }
+
     let distance_max = 1 + path.file_name().unwrap_or_default().len() / 4;
     let mut best: Option<(usize, PathBuf)> = None;
     let mut consider = |candidate: &Path| {
@@ -252,6 +257,7 @@ fn similar_path(
             best = Some((distance, candidate.to_owned()));
         }
     };
+
     let layers = &namespace.layers;
     let roots = layers.iter().take(SUGGESTION_CANDIDATES_MAX);
     roots

@@ -107,6 +107,7 @@ impl Namespace {
                 }
             }
         }
+
         namespace.layers.extend(artifacts);
         namespace.remove_repeated_trees();
         Ok(namespace)
@@ -123,6 +124,7 @@ impl Namespace {
                 .iter()
                 .any(|it| place.starts_with(it) || it.starts_with(place))
         };
+
         let mut namespace = Namespace::default();
         let mut finder = DataFinder::new(source);
         for (name, value) in scope.flatten() {
@@ -133,6 +135,7 @@ impl Namespace {
                 })?;
             }
         }
+
         let artifacts = scope.artifacts_where(&|path| is_wanted(Path::new(path)));
         namespace.layers.extend(artifacts.iter().map(Layer::from));
         Ok(namespace)
@@ -185,12 +188,14 @@ impl Parameter {
         } else {
             &place.order
         };
+
         if (&*self.writer.0, self.writer.1) != (shared, is_item) {
             *self = Parameter {
                 writer: (shared.to_vec(), is_item),
                 values: BTreeMap::new(),
             };
         }
+
         // An inner map comes before its items, which replace its list.
         for above in place.items.ancestors() {
             self.values.remove(above);
@@ -215,6 +220,7 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
     let graph = run_log.decode_graph()?;
     let mut steps = Vec::new();
     let mut filter = StepFilter::new(selected.map(str::to_owned), None);
+
     // The items on the selected path itself get no directories.
     let depth = selected.map_or(0, |path| path.split('.').count() / 2);
     let mut add = |NodeRecord {
@@ -228,6 +234,7 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
             });
         }
     };
+
     for entry in run_log.entries {
         filter.apply(entry?, &mut |entry| {
             match entry {
@@ -272,6 +279,7 @@ impl StepPlace {
             if depth + 1 == components.len() {
                 break;
             }
+
             let is_item = graph.composite(composite).is_map() && component.frame != u32::MAX;
             if is_item && depth >= skipped_depth {
                 if place.shared == 0 {
@@ -435,6 +443,7 @@ fn for_each_reference(
             (Token::Text, Some(Position::Key(key @ None))) => *key = Some(&json[range]),
             (Token::Comma | Token::Text, _) => {}
         }
+
         // Only a forged value is this deep.
         if positions.len() > NESTING_MAX {
             break;
@@ -514,6 +523,7 @@ mod tests {
                 .map(|it| data::display_path(it))
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(write(&[1], ""), [""]);
         assert_eq!(write(&[1, 0, 1], "0"), ["0"]);
         assert_eq!(write(&[1, 1, 1], "1"), ["0", "1"]);

@@ -36,6 +36,7 @@ pub(crate) fn resolve(source: &dyn BlobSource, explanation: &mut Explanation) {
     let Some(request) = prompt.request.take() else {
         return;
     };
+
     if let Err(error) = add_files(source, &request, prompt) {
         explanation.details.push(format!(
             "cannot list the files to review: {}",
@@ -105,6 +106,7 @@ fn add_files(
             prompt.is_truncated |= !chosen.contains(&file.path);
         }
     }
+
     prompt.files = lists
         .into_iter()
         .flatten()
@@ -130,6 +132,7 @@ fn search(
                 is_complete: true,
             });
         };
+
         // A directory that matches shows its files.
         let mut paths = entry
             .path
@@ -150,6 +153,7 @@ fn search(
             });
         }
     }
+
     Ok(Matches {
         files,
         is_complete: false,
@@ -189,6 +193,7 @@ mod tests {
             let output = file(&path).to_output();
             overlay = overlay.with(&output.key, 0, output.value);
         }
+
         let patterns = patterns
             .iter()
             .map(|pattern| (*pattern).to_owned())

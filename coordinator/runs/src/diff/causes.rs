@@ -71,6 +71,7 @@ pub(super) fn explain(
         Some((first, _)) => search.step(*first)?,
         None => search.steps_with_same_results()?,
     }
+
     search.whole_runs()?;
     let Search {
         causes: CauseList {
@@ -129,17 +130,20 @@ impl CauseList {
         } else {
             blame.relevance
         };
+
         self.explanations += usize::from(relevance != Relevance::Unrelated);
         if let Some(index) = self.by_subject.get(&difference.name) {
             let known = &mut self.all[*index];
             known.set_relevance(known.relevance().min(relevance));
             return None;
         }
+
         let count = self.counts.entry(relevance).or_default();
         if *count == ITEMS_MAX {
             self.omitted += 1;
             return None;
         }
+
         *count += 1;
         self.by_subject
             .insert(difference.name.clone(), self.all.len());
@@ -251,6 +255,7 @@ impl<'a> Search<'a> {
         let Some(steps) = self.executions(index) else {
             return self.step_that_did_not_run(index);
         };
+
         match [self.load(steps[0])?, self.load(steps[1])?] {
             [Some(left), Some(right)] => {
                 let traces = [&left.0, &right.0];
@@ -287,6 +292,7 @@ impl<'a> Search<'a> {
         let Some(shared) = if_available(trace.load_shared_inputs(self.blobs))? else {
             return Ok(None);
         };
+
         let reads = Reads::new(
             shared
                 .0
@@ -311,6 +317,7 @@ impl<'a> Search<'a> {
         {
             self.initial_parameter(blame, name)?;
         }
+
         self.initial_parameters(blame.with(Relevance::Candidate))?;
         self.definitions_of(blame.with(Relevance::Candidate), |_| true);
         Ok(())
@@ -338,6 +345,7 @@ impl<'a> Search<'a> {
             self.causes
                 .compare(blame, CauseKind::Package, &name, values);
         }
+
         self.snapshots(blame, steps.map(Some), reads)?;
         self.platform(blame, blame, &environments);
         self.definitions_of(blame, |_| true);
@@ -387,6 +395,7 @@ impl<'a> Search<'a> {
         if !sees_all {
             self.keyed_parameters(blame, step, &parts)?;
         }
+
         let environments = self.environments(step.steps)?;
         let mut changes = reads::changed_files(step.reads);
         changes.retain(|change| {
@@ -408,6 +417,7 @@ impl<'a> Search<'a> {
         if sees_all {
             self.keyed_parameters(blame, step, &parts)?;
         }
+
         let explained = self.causes.explanations > before;
         let has_new_packages = !package_versions(&environments, Some(step.reads)).is_empty();
         for part in &parts {
@@ -432,6 +442,7 @@ impl<'a> Search<'a> {
                 _ => {}
             }
         }
+
         if !self.causes.is_all_unrelated {
             self.unobserved_inputs(blame, step, before);
         }
@@ -453,6 +464,7 @@ impl<'a> Search<'a> {
             self.causes
                 .note(candidate, CauseKind::Network, &addresses, sentence);
         }
+
         if step.steps[0].status != step.steps[1].status {
             self.definitions_of(candidate, DefinitionChange::is_policy);
         }
@@ -473,12 +485,14 @@ impl<'a> Search<'a> {
                 doubt.to_string(),
             );
         }
+
         if step.traces[0].key.salt != step.traces[1].key.salt {
             let sentence = "variables, secrets and credential files cannot be compared: the runs \
                             hashed them with different salts";
             self.causes
                 .note(candidate, CauseKind::NotComparable, "", sentence.to_owned());
         }
+
         if self.causes.explanations == before {
             let sentence = "no recorded input differs: the step is not deterministic (clock, \
                             randomness, network)";
@@ -498,6 +512,7 @@ impl<'a> Search<'a> {
             if seen.len() == EXAMINED_STEPS_MAX || !seen.insert(wildcard_path(pair.0)) {
                 continue;
             }
+
             if has_distinct_traces(pair) {
                 self.step(index)?;
             } else {
@@ -618,6 +633,7 @@ impl<'a> Search<'a> {
                     .into_iter()
                     .any(|it| it.source() == Some(name) && differs(it.name()))
         };
+
         self.collections(blame, &sources)?;
         // Placeholders reach the key as part of the definition.
         let is_substituted =
@@ -628,6 +644,7 @@ impl<'a> Search<'a> {
         if self.causes.explanations > before {
             return Ok(());
         }
+
         // The record of an attempt leaves out values that are too many.
         for part in parts {
             if let KeyPart::Value(name) = part
@@ -672,6 +689,7 @@ impl<'a> Search<'a> {
             };
             list.push((source, values));
         }
+
         for (source, values) in common.into_iter().chain(one_sided) {
             let initial = self.sides.map(|side| initial_value(&side.record, source));
             if values != initial && values[0] != values[1] {
@@ -752,6 +770,7 @@ impl<'a> Search<'a> {
                 hashes.entry(artifact.path().to_owned()).or_default()[side] = hash;
             }
         }
+
         for (path, values) in hashes {
             self.causes
                 .compare(blame, CauseKind::Artifact, &path, values);
@@ -775,11 +794,13 @@ impl<'a> Search<'a> {
         if left == right || !self.compared_snapshots.insert([left, right]) {
             return Ok(());
         }
+
         let load = |root| if_available(Tree::load_root(self.blobs, root));
         let [Some(left), Some(right)] = [load(left)?, load(right)?] else {
             self.commit(blame, steps);
             return Ok(());
         };
+
         let mut changes = changed_entries([&left, &right]);
         let outputs = self.declared_outputs();
         // A run in place finds the outputs of the one before in its project.
@@ -893,6 +914,7 @@ impl<'a> Search<'a> {
                 .flatten()
                 .any(|text| text::has_credential(path.as_path(), text));
         }
+
         if is_credential {
             self.causes.changed(blame, CauseKind::CredentialFile, name);
             return Ok(());
@@ -929,6 +951,7 @@ impl<'a> Search<'a> {
                     .all(|state| matches!(state, Some(FileState::Credential(_))))
             });
         }
+
         // What the step wrote in the other run is more likely a consequence than a cause.
         changes.sort_by_key(|change| {
             let is_directory = change.states.contains(&Some(FileState::Directory));
@@ -940,6 +963,7 @@ impl<'a> Search<'a> {
         for writer in BTreeSet::from_iter(writers.copied().filter(|it| *it < step.index)) {
             self.step(writer)?;
         }
+
         let snapshots = self.snapshots_of(step.steps.map(Some));
         let mut has_unknown_origin = false;
         for (number, change) in changes.iter().enumerate() {
@@ -957,11 +981,13 @@ impl<'a> Search<'a> {
                     None => has_unknown_origin |= !self.is_in_snapshots(change, snapshots)?,
                 }
             }
+
             let blobs = self.blobs;
             let kind = file_kind(change);
             let read = |side: usize, hash| text::find(blobs, &locations[side], path, hash);
             self.file(blame, kind, &change.path.to_string(), change, &read)?;
         }
+
         if has_unknown_origin {
             self.untraced_predecessors(step.index)?;
         }
@@ -1010,12 +1036,14 @@ impl<'a> Search<'a> {
         let mut unattributed = reads::changed_packages(step.reads);
         unattributed.retain(|name| !versions.contains_key(*name));
         let is_used = |name: &str| step.reads.iter().any(|reads| reads.uses_package(name));
+
         // A module need not be named like its package.
         let others = match versions.keys().filter(|name| !is_used(name)).count() {
             _ if unattributed.is_empty() => Relevance::Unrelated,
             1 => Relevance::Input,
             _ => Relevance::Candidate,
         };
+
         for (name, values) in versions {
             let blame = if is_used(&name) {
                 blame
@@ -1025,6 +1053,7 @@ impl<'a> Search<'a> {
             self.causes
                 .compare(blame, CauseKind::Package, &name, values);
         }
+
         for name in unattributed {
             self.causes.changed(blame, CauseKind::Package, name);
         }
@@ -1044,6 +1073,7 @@ impl<'a> Search<'a> {
         } else {
             blame.with(Relevance::Unrelated)
         };
+
         let (has_new_python, has_new_system) = self.platform(python, blame, environments);
         changes.retain(|change| match PathOwner::of(change.path.as_path()) {
             PathOwner::Python => !has_new_python && !has_new_system,
@@ -1077,6 +1107,7 @@ impl<'a> Search<'a> {
             self.causes
                 .compare(python, CauseKind::Python, "Python", versions);
         }
+
         let names = both.map(|it| Some(it.os.clone()));
         let architectures = both.map(|it| Some(it.architecture.clone()));
         let has_new_system = names[0] != names[1] || architectures[0] != architectures[1];
@@ -1196,6 +1227,7 @@ pub(super) fn changed_entries([left, right]: [&Tree; 2]) -> Vec<(&Path, [Option<
             .map(state_of_entry)
             .filter(|state| *state != FileState::Directory)
     };
+
     let mut changes = Vec::from_iter(pairs.filter(|(_, [old, new])| state(*old) != state(*new)));
     changes.sort_by_key(|(path, _)| *path);
     changes

@@ -49,6 +49,7 @@ fn compare(
             .map_or(Ok(None), |content| text::read(blobs, content)),
         None => Ok(Some(String::new())),
     };
+
     let texts = [read(entries[0])?, read(entries[1])?];
     let is_credential = credentials.contains(path)
         || texts
@@ -60,6 +61,7 @@ fn compare(
     } else {
         CauseKind::ProjectFile
     };
+
     let values =
         entries.map(|entry| describe_state(&state_of(entry.filter(|_| !is_credential)?), false));
     let name = display_path(path);

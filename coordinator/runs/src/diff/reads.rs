@@ -86,6 +86,7 @@ impl Reads {
         if let Some(listing) = self.listings.get(path) {
             return (!listing.may_be_absent).then_some(FileState::Directory);
         }
+
         let is_absent = |parent| {
             self.states.get(&TracedPath::new(parent))
                 == Some(&Observation::State(FileState::Absent))
@@ -129,6 +130,7 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
             }
         }
     }
+
     for path in sides.iter().flat_map(|side| side.states.keys()) {
         let [Some(left), Some(right)] = sides.map(|side| side.state(path)) else {
             continue;
@@ -146,10 +148,12 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
         } else {
             left == right
         };
+
         if !is_same {
             changes.insert(path.clone(), [Some(left), Some(right)]);
         }
     }
+
     changes
         .into_iter()
         .map(|(path, states)| FileChange { path, states })

@@ -50,6 +50,7 @@ pub(super) fn compare(
             results.omitted_steps += u64::from(!differences.is_empty());
             continue;
         }
+
         if let [Some(left), Some(right)] = pair.1
             && has_distinct_traces(pair)
         {
@@ -67,6 +68,7 @@ pub(super) fn compare(
                 results.add_writes(sides, &step, &credentials, &mut differences);
             }
         }
+
         if !differences.is_empty() {
             results.steps.push((index, differences));
         }
@@ -111,6 +113,7 @@ impl Results {
         if changed.is_empty() {
             return;
         }
+
         let varies = sides
             .map(|side| varying_outputs(&side.graph, step.path))
             .concat();
@@ -140,6 +143,7 @@ impl Results {
                 }
             }
         }
+
         if unnamed != [0, 0] {
             let values = unnamed.map(|count| (count > 0).then(|| format_count(count, "file")));
             differences.push(Difference {

@@ -54,6 +54,7 @@ pub(super) fn find(
             return Ok(Some(text));
         }
     }
+
     let file = if_available(blobs.open_blob(hash))?;
     Ok(file
         .and_then(|file| regular_file::read(file, TEXT_BYTES_MAX).ok())
@@ -83,6 +84,7 @@ pub(super) fn unified_diff(left: &str, right: &str) -> String {
     let diff = TextDiff::configure()
         .timeout(DIFF_TIMEOUT)
         .diff_lines(left, right);
+
     // The hint is noise, unless the last newline is what differs.
     let has_hint =
         !left.is_empty() && !right.is_empty() && left.ends_with('\n') != right.ends_with('\n');
@@ -101,6 +103,7 @@ pub(super) fn unified_diff(left: &str, right: &str) -> String {
             "\n"
         };
     }
+
     if let omitted @ 1.. = lines.count() {
         text += &format!("\\ {omitted} more lines\n");
     }

@@ -117,12 +117,14 @@ impl Database {
             writer.pragma_update(None, "wal_autocheckpoint", 16_000)?;
             writer.pragma_update(None, "journal_size_limit", 128 << 20)?;
         }
+
         let version = |connection: &Connection| {
             connection.pragma_query_value(None, "user_version", |row| row.get::<_, i64>(0))
         };
         if version(writer)? == SCHEMA_VERSION {
             return Ok(());
         }
+
         let transaction = writer.transaction_with_behavior(TransactionBehavior::Immediate)?;
         match version(&transaction)? {
             SCHEMA_VERSION => {}
@@ -152,6 +154,7 @@ impl Database {
             emptied?;
             self.prepare(&mut writer)
         };
+
         self.checked(reset())?;
         self.is_corrupt.store(false, Ordering::Relaxed);
         Ok(true)

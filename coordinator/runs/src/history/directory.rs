@@ -78,6 +78,7 @@ impl ArchiveDirectory {
                 _ => {}
             }
         }
+
         if !runs.is_empty() {
             self.with_index(|index| index.remove(runs))?;
         }
@@ -114,12 +115,14 @@ impl ArchiveDirectory {
                 }
             }
         }
+
         if !found.is_empty() {
             index.put(&found)?;
         }
         if !indexed.is_subset(&present) {
             index.remove(indexed.difference(&present))?;
         }
+
         unreadable.sort_by(|a, b| a.run.cmp(&b.run));
         Ok(IndexedHistory {
             index: index.clone(),

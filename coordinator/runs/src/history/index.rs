@@ -242,6 +242,7 @@ impl RunIndex {
             [_] => ("by_status WHERE status = :status", ""),
             _ => ("by_time WHERE true", ""),
         };
+
         let since = filter.since.map_or(i64::MIN, |it| it.0);
         let until = filter.until;
         // A retried run also matches by its first submission, which is earlier than its place.
@@ -515,6 +516,7 @@ mod tests {
                 }])
                 .unwrap();
         }
+
         let find = |name: &str, text: &str| {
             let parameters = [(name.to_owned(), text.to_owned())].into();
             let filter = ListRunsQuery {
@@ -523,6 +525,7 @@ mod tests {
             };
             ids(&index.scan(&filter, None, 9).unwrap().runs)
         };
+
         let found = [
             find("n", "7"),
             find("n", r#""7""#),
@@ -549,6 +552,7 @@ mod tests {
                     .unwrap();
                 ids(&index.open_failures(WallTime(2)).unwrap())
             };
+
             assert_eq!(open_after("old", RunStatus::Failed, "0", 1), "");
             assert_eq!(open_after("a", RunStatus::Failed, first, 11), "a");
             assert_eq!(open_after("b", RunStatus::Failed, first, 12), "b");
@@ -576,6 +580,7 @@ mod tests {
             named("3", "c"),
         ]);
         assert_eq!(index.pipelines().unwrap(), ["a", "c"]);
+
         index.remove(&["1", "3"].map(RunId::new)).unwrap();
         assert_eq!(index.pipelines().unwrap(), ["a"]);
     }

@@ -28,6 +28,7 @@ impl ParameterHashes {
                 hashes.extend([hash(name, &value.unquoted()), hash(name, value.raw_json())]);
             }
         }
+
         hashes.sort_unstable();
         hashes.dedup();
         ParameterHashes(hashes)

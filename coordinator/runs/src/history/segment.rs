@@ -225,6 +225,7 @@ pub fn read_verified(
         checksum = crc32c::crc32c_append(checksum, &piece);
         visit(&piece)?;
     }
+
     if checksum == entry.checksum {
         return Ok(());
     }
@@ -267,6 +268,7 @@ fn read_table<T: for<'a> bincode::BorrowDecode<'a, ()>>(
     if bytes - start > tail.len() as u64 {
         tail = read(start..bytes)?;
     }
+
     let sealed = &tail[tail.len() - (bytes - start) as usize..][..length as usize];
     let decode = || -> Result<T, ArchiveDecodeError> {
         Ok(encoding::decode(envelope::open(kind, VERSION, sealed)?.1)?)
@@ -331,6 +333,7 @@ impl PackedArchive {
             }
             start = end;
         }
+
         Err(Error::new(
             Code::Damaged,
             format!("{} lacks its file {file}", self.name),

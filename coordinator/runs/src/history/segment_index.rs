@@ -167,6 +167,7 @@ impl SegmentIndex {
                     apply_entry(connection, entry)
                 })?;
             }
+
             if !dropped.is_empty() && !drop_orphans(connection)? {
                 self.runs.database.invalidate();
             }
@@ -191,6 +192,7 @@ impl SegmentIndex {
             EntryKind::Output(_) => true,
             EntryKind::OutputComplete | EntryKind::Removal(_) => false,
         };
+
         self.runs.database.write(|connection| {
             self.runs.database.sort_on_own_disk(connection)?;
             let mut revisited: Vec<_> =
@@ -206,6 +208,7 @@ impl SegmentIndex {
                 })?;
                 revisited.extend((!entries.iter().all(is_plain)).then_some(segment));
             }
+
             create_indexes(connection, &indexes)?;
             for contents in revisited.chunks(chunk).flat_map(&mut fetch) {
                 let mut entries = contents?.1.into_iter().filter(|entry| !is_plain(entry));
@@ -213,6 +216,7 @@ impl SegmentIndex {
             }
             Ok(())
         })?;
+
         // The log is now as large as the index.
         self.runs.database.truncate_log()
     }
@@ -286,6 +290,7 @@ impl SegmentIndex {
                     .removes(0)
                     .then_some((RunStatus::Cancelled, WallTime::default())),
             };
+
             let sql = "SELECT ifnull(max(CAST(substr(run, length(?1) + 1) AS INTEGER)), 0)
                 FROM entries WHERE run >= ?1 || '1' AND run < ?1 || ':'
                 AND length(run) - length(?1) < 18
@@ -295,6 +300,7 @@ impl SegmentIndex {
                 let mut statement = connection.prepare_cached(sql)?;
                 last_suffix = statement.query_row([format!("{run}-")], |row| unsigned(row, 0))?;
             }
+
             let position = position(connection)?.unwrap_or_default();
             Ok(HistoryLookup {
                 position,
@@ -328,6 +334,7 @@ impl SegmentIndex {
             BodyKind::Output(fences) => (OUTPUT, Some(signed_fences(fences))),
             BodyKind::Removal => (REMOVAL, None),
         };
+
         let (first, last) = fences.unzip();
         let location = |row: &Row<'_>| {
             let start = unsigned(row, 2)?;
@@ -337,6 +344,7 @@ impl SegmentIndex {
                 range: start..start + length,
             })
         };
+
         let values = params![key.run.as_str(), kind, key.generation, first, last];
         Ok(self
             .read(|it| query::<_, Vec<_>>(it, sql, values, location))?
@@ -453,6 +461,7 @@ fn add_segment(
     if connection.changes() == 0 {
         return Ok(());
     }
+
     let id = connection.last_insert_rowid();
     for (number, entry) in (0_i64..).zip(entries) {
         let (kind, (first, last)) = match &entry.kind {
@@ -461,6 +470,7 @@ fn add_segment(
             EntryKind::OutputComplete => (OUTPUT_COMPLETE, (0, 0)),
             EntryKind::Removal(time) => (REMOVAL, (time.0, 0)),
         };
+
         let Range { start, end } = entry.body;
         let (run, start, length) = (
             entry.run.as_str(),
@@ -498,6 +508,7 @@ fn apply_entry(connection: &Connection, entry: &HistoryEntry) -> DatabaseResult<
              (SELECT segment FROM entries WHERE run = ? AND kind != 3 AND generation <= ?)",
         )
     };
+
     match &entry.kind {
         EntryKind::Removal(_) => {
             change("INSERT OR IGNORE INTO removals VALUES (?, ?, false)")?;
@@ -551,6 +562,7 @@ fn drop_orphans(connection: &Connection) -> DatabaseResult<bool> {
         );
         execute(connection, &sql, [kind])?;
     }
+
     let sql = "SELECT DISTINCT run FROM dropped WHERE run NOT IN (SELECT id FROM runs)";
     let mut is_complete = true;
     for run in query::<_, Vec<_>>(connection, sql, [], |row| run_id(row, 0))? {
@@ -685,6 +697,7 @@ mod tests {
                 .update(&[], [Ok((stored(name), vec![entry]))])
                 .unwrap();
         }
+
         index.update(&[stored("3")], []).unwrap();
         assert_eq!(index.repair(), Ok(false));
         index.update(&[stored("2")], []).unwrap();
@@ -713,6 +726,7 @@ mod tests {
                 .map(|(name, entries)| Ok((stored(name), entries.clone())))
                 .collect()
         };
+
         let orders = [
             [0, 1, 2],
             [0, 2, 1],
@@ -728,6 +742,7 @@ mod tests {
             let (index, _dir) = open();
             let names = order.map(|at| stored(segments[at].0));
             let (updated, loaded) = names.split_at(loaded_from);
+
             // Each twice, as when two threads find it.
             for name in updated.chunks(1).chain(updated.chunks(1)) {
                 index.update(&[], fetch(name)).unwrap();
@@ -735,6 +750,7 @@ mod tests {
             if !loaded.is_empty() {
                 index.load(loaded, 1, fetch).unwrap();
             }
+
             assert_eq!(listed(&index), ["c.1", "a.1"], "{order:?}");
             let generations = ["a", "b", "c"].map(|it| index.generations(&RunId::new(it)).unwrap());
             assert_eq!(generations, [vec![0, 1], vec![], vec![1]]);
@@ -742,6 +758,7 @@ mod tests {
                 index.segments_with_removed_runs().unwrap(),
                 [stored("1")].into()
             );
+
             let lacking = Vec::from_iter(index.lacking_output(WallTime(0)).unwrap().into_keys());
             assert_eq!(lacking, ["a", "c"].map(|run| (RunId::new(run), 1)));
             assert_eq!(index.pending_removals(9).unwrap().len(), 2);
@@ -760,6 +777,7 @@ mod tests {
             .unwrap();
         let kept = index.without_removed(entries).unwrap();
         assert_eq!(kept, [archive("a", 0), removal("b", 2)]);
+
         index
             .update(&[stored("1")], [Ok((stored("2"), kept))])
             .unwrap();
@@ -805,11 +823,13 @@ mod tests {
             .unwrap();
         index.advance_to(HistoryPosition(1)).unwrap();
         assert_eq!(index.position(), Ok(None));
+
         index.set_complete(HistoryPosition(3)).unwrap();
         // A commit of another leader came between the last two.
         for position in [4, 6] {
             index.advance_to(HistoryPosition(position)).unwrap();
         }
+
         let expected = HistoryLookup {
             position: HistoryPosition(4),
             run: None,

@@ -68,6 +68,7 @@ impl<'a> Arguments<'a> {
                 }),
             })
         };
+
         let with = || task.arguments.iter().flatten();
         let named = with()
             .map(StepArgument::name)
@@ -75,6 +76,7 @@ impl<'a> Arguments<'a> {
         let named: Vec<_> = named
             .filter_map(|name| Some((name.to_owned(), display(&lookup(name)?, &lookup))))
             .collect();
+
         // An item that is an argument appears under the argument's name.
         values.retain(|name, _| {
             let is_argument = |it: &StepArgument| it.source() == Some(name.as_str());
@@ -132,11 +134,13 @@ fn display(value: &Value, lookup: Lookup<'_>) -> String {
         parsed_bytes.set(parsed_bytes.get() + value.raw_json().len());
         (parsed_bytes.get() <= PARSED_BYTES_MAX).then_some(value)
     };
+
     let json = if text.len() <= PARSED_BYTES_MAX && text.contains("\"dagmar_") {
         view(with_names(value).to_json(), &lookup).to_string()
     } else {
         text.to_owned()
     };
+
     if json.len() <= REPEATED_VALUE_BYTES_MAX {
         json
     } else {
@@ -154,6 +158,7 @@ fn view(json: Json, lookup: Lookup<'_>) -> Json {
         Json::Object(fields) => fields,
         scalar => return scalar,
     };
+
     if let Some(object) = fields.remove(OBJECT_KEY) {
         return object;
     }
@@ -162,6 +167,7 @@ fn view(json: Json, lookup: Lookup<'_>) -> Json {
     {
         return size(bytes);
     }
+
     if let Some(Json::String(operation)) = fields.remove(EXPRESSION_KEY) {
         let operands = view(fields.remove("of").unwrap_or_default(), lookup);
         return evaluate(&operation, operands, lookup).unwrap_or_else(|| "<computed>".into());
@@ -208,6 +214,7 @@ mod tests {
             shown(expression("add", json!([parameter, 1]))),
             r#""<computed>""#
         );
+
         let file =
             json!({ "dagmar_data": "file", "name": "a.csv", "sha256": "0".repeat(64), "size": 1 });
         assert_eq!(shown(file), r#""a.csv""#);

@@ -85,6 +85,7 @@ fn send_rows(
         let json = arguments::for_display(&describe_references(value));
         pages.page.parameters_json.insert(name.to_string(), json);
     }
+
     let tasks = TaskIndex::new(&graph);
     let mut arguments = Arguments::new(&graph, &record);
     let mut visit = |entry| {
@@ -96,6 +97,7 @@ fn send_rows(
             }
             _ => return Ok(()),
         };
+
         let Some(task) = tasks.get(&node.path) else {
             return Ok(());
         };
@@ -110,6 +112,7 @@ fn send_rows(
         }
         Ok(())
     };
+
     let attempt = (request.attempt > 0).then_some(request.attempt);
     let mut filter = StepFilter::new(path.map(str::to_owned), attempt);
     for entry in entries {
@@ -136,6 +139,7 @@ fn selected_sources<'a>(
                 .is_some_and(|it| it.number == request.attempt)
         });
     }
+
     if request.all_attempts {
         sources
     } else {
@@ -173,6 +177,7 @@ fn read_row(
             if !request.include_series || sent.is_err() {
                 return;
             }
+
             series.push(value, request.max_points);
             bytes += ENTRY_BYTES + value.json.len();
             if request.max_points == 0 && bytes >= PAGE_BYTES {
@@ -189,6 +194,7 @@ fn read_row(
         sent?;
         row.error = read.err().map(|error| error.message).unwrap_or_default();
     }
+
     // The summary also knows what a full or damaged log lacks.
     for (name, last) in source.summary.iter().flat_map(|summary| &summary.metrics) {
         step_metrics::entry(&mut all, name).set_last(&last.json, last.count);
@@ -224,6 +230,7 @@ pub(crate) fn last_values(
                 .clone_into(step_metrics::entry(&mut values, value.name));
         });
     }
+
     let summary = source
         .summary
         .into_iter()

@@ -68,6 +68,7 @@ impl Series {
                 let notable = notable_points(interval);
                 keep.extend((0..interval.len()).map(|at| notable.contains(&Some(at))));
             }
+
             let last = keep.len() - 1;
             (keep[0], keep[last]) = (true, true);
             let mut keep = keep.into_iter();
@@ -119,6 +120,7 @@ mod tests {
                 7_777 => "-5".to_owned(),
                 _ => (index % 7).to_string(),
             };
+
             let value = MetricValue {
                 name: "m",
                 json: &json,
@@ -129,6 +131,7 @@ mod tests {
             series.push(value, max_points);
             assert!(series.points.len() / 2 <= limit(max_points));
         }
+
         series
             .take("m", max_points)
             .points

@@ -53,6 +53,7 @@ impl<B: RunBackend> Overview<B> {
                 .filter(|run| run.state() == state)
                 .collect::<Vec<_>>()
         };
+
         let retried: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
         let mut failed = self.index()?.open_failures(now.minus(FAILURE_PERIOD))?;
         failed.retain(|run| !retried.contains(&run.run_id));
@@ -79,6 +80,7 @@ impl<B: RunBackend> Overview<B> {
             } else {
                 message
             };
+
             let time = run.ended_at.map(timestamp);
             AttentionItem {
                 step,

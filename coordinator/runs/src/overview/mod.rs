@@ -57,6 +57,7 @@ impl<B: RunBackend> Overview<B> {
             size => PAGE_SIZE_MAX.min(size as usize),
         };
         let deployed_names = self.deployed_names()?;
+
         // Live runs first, so that a run that ends in between is found twice instead of missed.
         let live = self.backend.live()?;
         let index = self.index()?;
@@ -87,6 +88,7 @@ impl<B: RunBackend> Overview<B> {
                 insert_run(runs, run);
             }
         }
+
         let summaries = match &self.deployed {
             Some(deployed) => deployed.summaries(page.keys().cloned().collect())?,
             None => Vec::new(),

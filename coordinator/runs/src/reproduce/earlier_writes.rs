@@ -42,6 +42,7 @@ pub(crate) fn record_writes(
     let (Some(replaced), Some(tree)) = (replaced, backend.working_tree()) else {
         return Ok(());
     };
+
     let mut periods = Vec::new();
     let mut has_all = true;
     for_each_step(archive.run_log()?.entries, |step| {
@@ -103,6 +104,7 @@ fn changed_entries(
             if_available(Tree::load_root(blobs, root))
         })
     };
+
     let before = load(before)?;
     let mut entries = load(after)?.into_entries();
     entries.retain(|new| {

@@ -79,6 +79,7 @@ pub(crate) fn reproduce(
         }
         ReproducedCode::Changed { .. } => reproduction.with_changes = true,
     }
+
     let outside = OutsideFiles::of(backend, &recording, Some(&reproduction))?;
     if let Some(outside) = &outside {
         // Changed code may need other inputs.
@@ -89,6 +90,7 @@ pub(crate) fn reproduce(
             outside.check_results()?;
         }
     }
+
     let mut warnings = Vec::new();
     let mut submission = match code {
         ReproducedCode::Recorded { .. } => {
@@ -112,6 +114,7 @@ pub(crate) fn reproduce(
             *submission
         }
     };
+
     if let Some(outside) = outside {
         warnings.extend(outside.install(backend, &mut submission.context)?);
     }
@@ -175,12 +178,14 @@ fn restore_recorded(
             "{run} was retried: all steps use the code of the last retry"
         ));
     }
+
     if ran_in_copies {
         code_snapshots::use_recorded(backend, run, context)?;
         if context.transfer.is_none() {
             return Ok(warnings);
         }
     }
+
     let mut files = ProjectFiles::of_run(backend, recording, context)?;
     if ran_in_copies || backend.working_tree().is_none() {
         warnings.push(format!(
@@ -188,6 +193,7 @@ fn restore_recorded(
              artifacts pass between them"
         ));
     }
+
     files.add_inputs(recording, None)?;
     let replaced = record.context.replaced_snapshots.iter();
     let written: Vec<&Path> = replaced
@@ -218,6 +224,7 @@ fn restore_changed(
             Error::new(Code::Usage, message).with_detail(reason)
         })
     };
+
     let patterns = recorded_inputs
         .iter()
         .map(parse)
@@ -231,6 +238,7 @@ fn restore_changed(
                 .with_help("add files that no step needs to .gitignore"),
         );
     };
+
     let mut files = ProjectFiles::of_snapshot(backend, current)?;
     let recorded = recording.load_snapshot(backend, recording.last_snapshot())?;
     files.take_from(&recorded, &patterns);
@@ -311,11 +319,13 @@ pub(crate) fn restore_for_retry(
             has_untraced |= step.complete_trace().is_none();
         }
     }
+
     let mut warnings = vec!["using the recorded code in a temporary directory".to_owned()];
     if has_untraced {
         warnings
             .push("  of kept steps that were not traced, only the artifacts are there".to_owned());
     }
+
     warnings.extend(files.install(backend, &recording, &graph, &mut submission.context)?);
     if let Some(outside) = OutsideFiles::of(backend, &recording, None)? {
         warnings.extend(outside.install(backend, &mut submission.context)?);
@@ -334,6 +344,7 @@ pub fn check_not_reproduction(record: &RunRecord) -> Result<(), Error> {
     } else {
         ""
     };
+
     Err(Error::new(
         Code::Usage,
         format!("{} is a reproduction of {original}", record.run_id),

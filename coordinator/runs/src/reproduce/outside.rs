@@ -55,6 +55,7 @@ impl<'a> OutsideFiles<'a> {
         let Some(working_tree) = root else {
             return Ok(None);
         };
+
         let (inputs, possible_results, overwritten_inputs, results, stored, hashes) =
             Default::default();
         let mut files = OutsideFiles {
@@ -88,6 +89,7 @@ impl<'a> OutsideFiles<'a> {
                         Observation::Listing(_) => FileState::Directory,
                         _ => continue,
                     };
+
                     let is_credential = matches!(state, FileState::Credential(_));
                     if (is_credential || !path.is_in_project()) && !written.contains(path) {
                         let is_new = files.inputs.insert(path.clone(), state).is_none();
@@ -96,6 +98,7 @@ impl<'a> OutsideFiles<'a> {
                             .extend((is_new && follows_untraced).then(|| path.clone()));
                     }
                 }
+
                 let modified = trace.doubts.iter().filter_map(|doubt| match doubt {
                     Doubt::ModifiedInput(path) => Some(path),
                     _ => None,
@@ -110,6 +113,7 @@ impl<'a> OutsideFiles<'a> {
             }
             written.extend(trace.writes.iter().map(|write| &write.path));
         }
+
         let data: Vec<Digest> = files.data().map(|(_, content)| content.hash).collect();
         let absent = blobs::missing(backend, &data)?;
         files.stored = data
@@ -156,6 +160,7 @@ impl<'a> OutsideFiles<'a> {
             });
             missing.extend(absent.map(display_path));
         }
+
         if missing.is_empty() {
             return Ok(());
         }
@@ -179,6 +184,7 @@ impl<'a> OutsideFiles<'a> {
         if intact.is_empty() {
             return Ok(());
         }
+
         let message = format!(
             "steps would overwrite results of {}: {intact}",
             record.run_id
@@ -208,6 +214,7 @@ impl<'a> OutsideFiles<'a> {
                 restored.insert(place, content);
             }
         }
+
         // Each link is as high up as the project and the restored files allow.
         let restored_paths = restored.keys().chain([&self.working_tree]);
         let taken: HashSet<&Path> = restored_paths.flat_map(|path| path.ancestors()).collect();
@@ -238,6 +245,7 @@ impl<'a> OutsideFiles<'a> {
                 stored.map(|stored| directory.outside_files = Some(stored.reference.root))
             })?;
         }
+
         let absent = list(absent);
         Ok((!absent.is_empty()).then(|| {
             format!("steps find the stored copies of these files only by relative paths: {absent}")

@@ -123,6 +123,7 @@ impl<'a> ProjectFiles<'a> {
                 if let btree_map::Entry::Vacant(new) = snapshots.entry(root) {
                     new.insert(self.load_tree(root)?);
                 }
+
                 for (path, kind) in trace.inputs.iter().flat_map(found_entries) {
                     if !is_plain_path(&path) || written.contains(&*path) || is_checkpoint(&path) {
                         continue;
@@ -134,6 +135,7 @@ impl<'a> ProjectFiles<'a> {
                     if superseded.is_some_and(|snapshot| has(snapshot, &path, &kind)) {
                         continue;
                     }
+
                     // Steps saw several versions if the run was retried with changed files.
                     let is_current = self.entries.get(&path).is_some_and(|it| is_same(it, &kind));
                     if is_current || !wanted.contains_key(&path) {
@@ -144,6 +146,7 @@ impl<'a> ProjectFiles<'a> {
             }
             written.extend(step.written());
         }
+
         for (path, kind) in wanted {
             if !self
                 .entries
@@ -179,6 +182,7 @@ impl<'a> ProjectFiles<'a> {
                 }
             }
         }
+
         for entry in step
             .artifacts
             .iter()
@@ -207,6 +211,7 @@ impl<'a> ProjectFiles<'a> {
         if !missing.is_empty() {
             return Err(missing_inputs_error(recording, &missing));
         }
+
         let names = |paths: &[PathBuf]| list(paths.iter().map(|path| display_path(path)));
         let mut warnings = Vec::new();
         if !unneeded.is_empty() {
@@ -215,6 +220,7 @@ impl<'a> ProjectFiles<'a> {
                 names(&unneeded)
             ));
         }
+
         let is_absent =
             |path: &&PathBuf| !working_tree.is_some_and(|root| root.join(path).exists());
         let absent: Vec<PathBuf> = self.credentials.iter().filter(is_absent).cloned().collect();
@@ -224,6 +230,7 @@ impl<'a> ProjectFiles<'a> {
                 names(&absent)
             ));
         }
+
         if let Some(root) = working_tree {
             self.credentials.extend(secret_files(graph));
             // Untraced steps, changed code and steps that had not run yet may need any of them.
@@ -246,6 +253,7 @@ impl<'a> ProjectFiles<'a> {
                 }),
             }
         }
+
         let tree = Tree::new(entries)?;
         backend.store_blobs(&mut |sink| {
             tree.clone()
@@ -295,11 +303,13 @@ impl<'a> ProjectFiles<'a> {
             if is_stored(file) {
                 return true;
             }
+
             if let Some(size) = sizes.get(&file.hash) {
                 file.location = FileLocation::Blob;
                 file.size = *size;
                 return true;
             }
+
             let found = working_tree.and_then(|root| hashes.state(&root.join(path)).ok());
             if let Some((FileState::File { hash, size, .. }, _)) = found
                 && hash == file.hash

@@ -60,6 +60,7 @@ impl Recording {
                 };
                 take_modules_from(snapshot, trace);
             }
+
             let directory = Path::new(task.environment.working_dir.as_deref().unwrap_or_default());
             let directory: PathBuf = directory.iter().filter(|name| *name != ".").collect();
             let artifacts = tree::overlay(blobs, &artifacts_in(&node.outputs), Path::new(""));
@@ -79,6 +80,7 @@ impl Recording {
                 artifacts,
             });
         }
+
         steps.sort_by_key(|step| {
             step.node
                 .attempts

@@ -53,6 +53,7 @@ pub(crate) fn report(
                 .with_help(format!("dagmar reproduce {run}    starts one")),
         );
     };
+
     if run_log.record.status == RunStatus::Running {
         return Err(not_ended_error(run));
     }
@@ -140,6 +141,7 @@ impl<'a> Comparison<'a> {
             let (Some(task), Some(&position)) = (new.task(step), positions.get(path)) else {
                 continue;
             };
+
             let status = ReplayStatus::find(&step.node.outputs);
             let never_runs = task
                 .replay_mode(self.settings)
@@ -153,6 +155,7 @@ impl<'a> Comparison<'a> {
                 audit.skip(step);
                 continue;
             }
+
             self.report.executed_count += 1;
             for caveat in audit.check(step, original)? {
                 self.add(path, caveat);
@@ -168,6 +171,7 @@ impl<'a> Comparison<'a> {
             if !connections.is_empty() {
                 self.add(path, Caveat::Network(list(&connections)));
             }
+
             if original.node.status == step.node.status {
                 if has_outputs || connections.is_empty() {
                     printing.insert(path.clone(), has_outputs);
@@ -175,6 +179,7 @@ impl<'a> Comparison<'a> {
                     self.add(path, Caveat::NoOutputs(Evidence::UsedNetwork));
                 }
             }
+
             if tasks.insert(wildcard_path(path)) {
                 self.compare_environments(original, step)?;
             }
@@ -204,6 +209,7 @@ impl<'a> Comparison<'a> {
             self.add(path, Caveat::NotTraced { may_have_written });
             return Outputs::new();
         };
+
         let artifacts: HashSet<&Path> = step.artifacts.iter().map(|entry| &*entry.path).collect();
         let varies = step.matcher(&task.varies);
         let recorded = original.complete_trace();
@@ -252,6 +258,7 @@ impl<'a> Comparison<'a> {
             };
             outputs.push((format!("file {file}"), result));
         }
+
         self.add_list(path, Caveat::UnrecordedWrites, unrecorded);
         self.add_list(path, Caveat::UnrepeatedWrites, unrepeated);
         self.add_list(path, Caveat::NewOutsideWrites, added);
@@ -282,12 +289,14 @@ impl<'a> Comparison<'a> {
             });
             self.add_list(path, Caveat::Environment, changed);
         }
+
         let (Some(before), Some(after)) = (&original.trace, &step.trace) else {
             return Ok(());
         };
         if before.key.salt != after.key.salt {
             self.add("", Caveat::UncomparedVariables);
         }
+
         // The original's key lacks the variables that its cache ignored.
         let policy = self.old.task(original).and_then(|task| task.cache.as_ref());
         let has_all = policy.is_none_or(|policy| policy.ignored_variables.is_empty());
@@ -312,11 +321,13 @@ impl<'a> Comparison<'a> {
         } else {
             Vec::new()
         };
+
         let is_different = |outputs: &Outputs| {
             outputs
                 .iter()
                 .any(|(_, output)| matches!(output, OutputComparison::Different(_)))
         };
+
         let changed = self
             .outputs
             .iter()
@@ -344,6 +355,7 @@ impl<'a> Comparison<'a> {
                 }
                 continue;
             }
+
             if task.replay.is_some() {
                 // An approval.
                 continue;
@@ -360,6 +372,7 @@ impl<'a> Comparison<'a> {
                     self.add_list(path, Caveat::PossiblyOutdated, &changed_files);
                 }
             }
+
             if !with_changes {
                 let is_result = |kind| {
                     matches!(
@@ -367,6 +380,7 @@ impl<'a> Comparison<'a> {
                         OutputKind::Parameter | OutputKind::File | OutputKind::Metric
                     )
                 };
+
                 let has_values = step
                     .node
                     .outputs
@@ -382,6 +396,7 @@ impl<'a> Comparison<'a> {
             self.add_list(path, Caveat::Outdated, status.changes);
             self.add_list(path, Caveat::UnrestoredWrites, status.unrestored);
         }
+
         if with_changes {
             let old = &self.old.run;
             let new = &self.new.run;
@@ -481,6 +496,7 @@ impl<'a> Comparison<'a> {
                         values,
                     ),
                 };
+
                 *count += 1;
                 if *count <= ITEMS_MAX as u64 {
                     let truncated = |text: String| text.chars().take(VALUE_CHARS_MAX).collect();
@@ -497,6 +513,7 @@ impl<'a> Comparison<'a> {
                 }
             }
         }
+
         // Results from other inputs say nothing about the original.
         let lacks_inputs = self
             .caveats
@@ -576,6 +593,7 @@ fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<(bool,
     if let Some((_, image)) = node.outputs.iter().find(|(key, _)| is_image(key)) {
         add("image", image.unquoted());
     }
+
     if let Some(HostEnvironment {
         os,
         architecture,

@@ -25,12 +25,14 @@ pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction, is_cl
     if graph.waits.is_empty() {
         return;
     }
+
     // With changes, no step behind an approval can have side effects.
     let mode = if reproduction.with_changes {
         ReplayMode::Optional
     } else {
         ReplayMode::Required
     };
+
     let task = TaskNo(graph.tasks.len() as u32);
     graph.tasks.push(Task {
         function: Function::Process(TaskCommand::Argv(vec!["false".to_owned()])),
@@ -50,6 +52,7 @@ pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction, is_cl
             kinds.push(NodeKind::Task(task));
         }
     }
+
     for section in &mut graph.sections {
         section.map_kinds(|kind| match kind {
             NodeKind::Wait(wait) => kinds[wait.0 as usize],
@@ -89,6 +92,7 @@ pub(super) fn collect(
         let Some(mut step) = result_of(node).filter(|_| may_replay) else {
             continue;
         };
+
         let frames = node
             .path
             .match_indices('.')
@@ -103,6 +107,7 @@ pub(super) fn collect(
             reproduction.with_changes && is_redefined([&recorded_graph, graph], node);
         results.steps.insert(node.path.clone(), step);
     }
+
     if !results.steps.is_empty() {
         let outputs = recording.run.steps.values().flat_map(|node| &node.outputs);
         let values = record.initial_parameters.iter().chain(outputs);
@@ -124,6 +129,7 @@ fn result_of(node: &NodeRecord) -> Option<RecordedStep> {
         ),
         _ => return None,
     };
+
     let outputs = node
         .outputs
         .iter()
@@ -152,6 +158,7 @@ fn is_redefined([old, new]: [&Graph; 2], node: &NodeRecord) -> bool {
         [Some(_), None] => return true,
         [None, _] => return !node.has_result_without_attempt(),
     };
+
     let items = |graph| {
         let maps = enclosing(graph, &node.path)
             .into_iter()
@@ -161,6 +168,7 @@ fn is_redefined([old, new]: [&Graph; 2], node: &NodeRecord) -> bool {
             });
         maps.collect::<Vec<_>>()
     };
+
     old_task.function != new_task.function
         || old_task.arguments != new_task.arguments
         || old_task.environment != new_task.environment

@@ -141,6 +141,7 @@ pub(crate) fn find(
         }
         changed_inputs.retain(|step, _| tasks.get(step).is_some());
     }
+
     if let Some(snapshot) = &snapshot {
         let earlier = earlier_snapshots
             .into_iter()
@@ -172,6 +173,7 @@ pub(crate) fn find(
     if let Some(error) = outage.get() {
         return Err(error.clone());
     }
+
     Ok((
         changes,
         Findings {
@@ -237,6 +239,7 @@ impl<'a> StepReview<'a> {
             }
             return Ok(());
         }
+
         if trace.is_none() && step.status == NodeStatus::Succeeded {
             self.findings.untraced.insert(wildcard_path(&step.path));
             self.earlier_snapshots.extend(root);
@@ -244,11 +247,13 @@ impl<'a> StepReview<'a> {
         if self.scope == InvalidationScope::Definitions {
             return Ok(());
         }
+
         let mut reasons = Vec::from_iter(self.changed_image(step, task));
         match &trace {
             Some(trace) => reasons.extend(self.check_trace(step, task, trace, root)?),
             None => reasons.extend(self.changed_source(task, root)?),
         }
+
         if !reasons.is_empty() {
             self.changed_inputs.insert(step.path.clone(), reasons);
         }
@@ -330,12 +335,14 @@ impl<'a> StepReview<'a> {
                     .unchecked_secrets
                     .insert(wildcard_path(&step.path));
             }
+
             let is_unknown = comparison.unknown.is_some() || self.tree.is_none();
             let needs_lookup = task.cache.is_some() && (is_unknown || may_have_expired(step, task));
             if needs_lookup && reasons.is_empty() {
                 reasons.push(PlanReason::LeftToCache);
             }
         }
+
         if let Some(path) = comparison.unknown {
             self.findings
                 .unchecked
@@ -430,6 +437,7 @@ fn changed_files(
     let pipelines: BTreeSet<_> = pipelines
         .map(|file| without_dots(Path::new(file)))
         .collect();
+
     // Nothing records the files that an untraced step creates in place without storing them.
     let appeared_during_run = |path: &Path| {
         let modified =
@@ -442,6 +450,7 @@ fn changed_files(
                 .zip(ended)
                 .is_some_and(|(modified, ended)| modified <= ended)
     };
+
     let mut changed = BTreeMap::new();
     for old in earlier {
         for path in old
@@ -463,11 +472,13 @@ fn changed_files(
             }
         }
     }
+
     let describe = |state: FileState| match state {
         FileState::File { hash, .. } => Some(format!("{hash:.12}")),
         FileState::Link(target) => Some(format!("link to {}", String::from_utf8_lossy(&target))),
         _ => None,
     };
+
     let mut files: Vec<_> = changed
         .into_iter()
         .map(|(path, states)| Difference {
@@ -508,6 +519,7 @@ fn item_edit(
             result => Ok(result.ok()),
         }
     };
+
     let Some(old) = hashes(old)? else {
         return Ok(None);
     };

@@ -38,6 +38,7 @@ pub fn retry(
             NextGeneration::plan(backend, draft, request.clone()).map(drop)
         })?,
     };
+
     let has_callers_pipeline = matches!(request.source, RetrySource::Current(_));
     let mut next = NextGeneration::plan(backend, &archive, request)?;
     let summary = next.describe(Listing::Notable);
@@ -58,6 +59,7 @@ pub fn retry(
             &next.plan.findings.written,
         )?;
     }
+
     let import = ImportedSteps {
         generation: next.generation,
         steps: next.plan.steps.encode_steps(),
@@ -150,6 +152,7 @@ impl NextGeneration {
                 (recorded, InvalidationScope::Definitions)
             }
         };
+
         submission.request = request;
         submission.run = run;
         submission.is_id_generated = false;
@@ -170,6 +173,7 @@ impl NextGeneration {
                 graph = extended;
             }
         }
+
         let (changes, findings) = changes::find(
             backend,
             archive,
@@ -184,6 +188,7 @@ impl NextGeneration {
         if let Some(outdated) = steps.outdated_step().filter(|_| !keep_successful) {
             return Err(plan::outdated_error(&submission.run, outdated));
         }
+
         let plan = ReusePlan { steps, findings };
         if plan.steps.is_empty()
             && recorded == graph
@@ -195,11 +200,13 @@ impl NextGeneration {
         {
             return Err(plan::nothing_to_run_error(record, &plan));
         }
+
         plan::check_results_exist(backend, &submission.run, &plan.steps)?;
         let is_fresh = submission.context.fresh_directory.is_some();
         if let Some(tree) = backend.working_tree().filter(|_| !is_fresh) {
             tree.check_restore(archive, &submission, &plan.steps, &plan.findings.written)?;
         }
+
         let generation = record.generation + 1;
         Ok(NextGeneration {
             generation,
@@ -238,6 +245,7 @@ fn next_deployment(
         RetrySource::Latest(due) => *due,
         RetrySource::Recorded | RetrySource::Original => None,
     };
+
     let (ticket, backfill) = due.map(|due| (due.ticket, due.backfill)).unzip();
     Ok(Some(RunDeployment {
         ticket,
@@ -266,6 +274,7 @@ fn check_same_partition(next: &RunContext, record: &RunRecord) -> Result<(), Err
     {
         return Ok(());
     }
+
     let run = &record.run_id;
     let key = &partition.key;
     let message = format!("{run} is for {key}, and a retry cannot change its partition");
@@ -307,6 +316,7 @@ fn retry_live_steps(backend: &impl RunBackend, request: RetryRequest) -> Result<
     ) {
         return Err(not_ended_error(run).with_detail("a live run cannot change its pipeline"));
     }
+
     backend.with_run(run, |access| {
         if let Some(tree) = backend.working_tree() {
             tree.check_live_retry(access.run_log(run)?, &request.selection)?;

@@ -70,6 +70,7 @@ pub fn build(archive: &Archive, mut planner: RetryPlanner<'_>) -> Result<RetryPl
     for entry in archive.entries() {
         plan.push(entry?).map_err(internal_error)?;
     }
+
     // Items that come back keep their attempts from every earlier generation.
     if plan.reopens_composites() {
         for earlier in archive.earlier_generations()? {
@@ -203,6 +204,7 @@ fn planned_step(task: TaskPlan, findings: &Findings) -> v1::PlannedStep {
         TaskAction::Reuse => v1::StepAction::Reuse,
         TaskAction::Skip => v1::StepAction::Skip,
     };
+
     v1::PlannedStep {
         path: format_step_path(&path),
         action: action.into(),
@@ -228,6 +230,7 @@ pub fn check_results_exist(
             &find_missing,
         )
     };
+
     // Reading a corrupt blob removes it, so a second search names the result that has lost it.
     let lost = find().or_else(|error| {
         if error.code == Code::Damaged {
@@ -243,6 +246,7 @@ pub fn check_results_exist(
     if results.is_empty() {
         return Ok(());
     }
+
     let describe = |(step, name): &(&str, String)| format!("{name} of {}", format_step_path(step));
     let mut listed: Vec<String> = results
         .iter()
@@ -252,6 +256,7 @@ pub fn check_results_exist(
     if results.len() > LISTED_RESULTS_MAX {
         listed.push(format!("{} more", results.len() - LISTED_RESULTS_MAX));
     }
+
     let steps = results
         .iter()
         .map(|(path, _)| path.split('.').next().unwrap_or(path));
@@ -295,6 +300,7 @@ fn find_lost<'r>(
     if missing.is_empty() {
         return Ok(lost);
     }
+
     // Many steps can return the same directory.
     let mut verdicts = HashMap::new();
     for result in results {
@@ -356,6 +362,7 @@ pub fn lost_results(
             .filter(|blob| is_lost(*blob))
             .collect())
     };
+
     // The lines only add detail to another error.
     let lost = steps_with_lost_results(archive, source, &find_missing).unwrap_or_default();
     lost.iter()
@@ -378,6 +385,7 @@ pub(super) fn outdated_error(run: &RunId, step: &OutdatedStep) -> Error {
             PlanReason::join(causes)
         );
     }
+
     let path = format_step_path(path);
     let message = format!("retrying {run} would rerun {path}, which must not run twice");
     Error::new(Code::NothingToRetry, message)
@@ -401,6 +409,7 @@ pub(super) fn nothing_to_run_error(record: &RunRecord, plan: &ReusePlan) -> Erro
     if record.status == RunStatus::Succeeded {
         error.message = format!("{run} has succeeded, and none of its steps has changed since");
     }
+
     let listed = files.iter().take(LISTED_FILES_MAX);
     let listed = listed.map(|file| format!("changed: {}", sanitize(&file.name)));
     listed

@@ -32,6 +32,7 @@ pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSo
         let [old, new] = snapshots.map(|it| it.resolve_file(&path).map(|file| file.hash));
         return old != new;
     };
+
     let (module, top_level) = function.module_and_name().unwrap_or_default();
     let read = |file: &FileContent| {
         let bytes = (file.size <= SOURCE_BYTES_MAX).then(|| ContentReader::new(blobs).read(file));

@@ -161,6 +161,7 @@ impl<'a> TraceCheck<'a> {
                 .filter(|salt| salt.id() == trace.key.salt),
             attempt,
         };
+
         // On a disk, the step's own write has replaced what it read.
         let is_overwritten = |input: &&Input| {
             self.files.snapshot_for(&input.path).is_none()
@@ -170,6 +171,7 @@ impl<'a> TraceCheck<'a> {
                     .binary_search_by(|write| write.path.cmp(&input.path))
                     .is_ok()
         };
+
         let mut comparison =
             check.compare_all(trace.inputs.iter().filter(|it| !is_overwritten(it)));
         if let Some(blob) = trace.shared_inputs {
@@ -338,12 +340,14 @@ mod tests {
                 .compare(&trace, attempt)
                 .unwrap();
             assert_eq!(comparison.unknown, Some(TracedPath::new("/")));
+
             comparison
                 .changes
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(
             compare(&snapshot(&[("data/a", "1"), ("data/sub/c", "5")])),
             [""; 0]

@@ -168,6 +168,7 @@ impl WrittenFiles {
             let Some(write) = writes.iter().rfind(|write| is_selected(write)) else {
                 continue;
             };
+
             // A file may have replaced a directory, or the other way round.
             if let Some((above, other)) = last.last()
                 && path.as_path().starts_with(above.as_path())

@@ -52,6 +52,7 @@ pub(crate) fn get(
             unreached_row(service, &run, &graph, &path)?.ok_or_else(|| no_such_step(&run, &path))?
         }
     };
+
     let mut response = v1::GetStepResponse {
         summary: Some((&service.summary(&run)?).into()),
         row: Some((&row).into()),
@@ -63,6 +64,7 @@ pub(crate) fn get(
         }
         return Ok(response);
     };
+
     let step = record_of(row);
     let kind = graph.step_kind(last.section, last.node);
     response.kind = step_kind_to_wire(kind);
@@ -146,6 +148,7 @@ fn unreached_row(
     if !(is_step || is_frame(path) && graph.may_contain(path)) {
         return Ok(None);
     }
+
     for (outer, key) in frame_paths(path)
         .into_iter()
         .rev()
@@ -157,6 +160,7 @@ fn unreached_row(
         let Some(row) = row_at(service, run, outer)? else {
             continue;
         };
+
         let composite = graph.composite(composite);
         let has_ended = row.status.has_ended();
         let is_counted =
@@ -164,11 +168,13 @@ fn unreached_row(
         if is_counted && key.parse().is_ok_and(|index: u32| index >= row.frame_count) {
             return Ok(None);
         }
+
         let (status, reason) = if has_ended {
             (NodeStatus::Skipped, "not reached")
         } else {
             (NodeStatus::Waiting, "")
         };
+
         let kind = match graph.resolve_path(path).and_then(|mut all| all.pop()) {
             Some(last) => graph.step_kind(last.section, last.node),
             None => StepKind::Frame,
@@ -235,6 +241,7 @@ impl TaskStep<'_> {
         {
             response.error_line = attempt.error_line().to_owned();
         }
+
         if step.deciding_attempt().is_some() || trace.is_some() {
             let run_log = self.with_relevant_entries(run_log)?;
             let (inputs, omitted) =
@@ -267,6 +274,7 @@ impl TaskStep<'_> {
             environment.python = python.version;
             environment.packages = python.packages.into_iter().take(PACKAGES_MAX).collect();
         }
+
         environment.image = match (
             &self.task.environment.container,
             images::image_of(&self.step),
@@ -301,6 +309,7 @@ impl TaskStep<'_> {
             }
             None => vec![CacheStatus::explain_absence(self.step.status).to_owned()],
         };
+
         Some(v1::CacheLookup {
             reasons,
             ..Default::default()
@@ -314,6 +323,7 @@ impl TaskStep<'_> {
         if record.counts.total() <= SEARCHED_STEPS_MAX {
             return Ok(run_log);
         }
+
         let holds_data = |name: &str| {
             let given = step
                 .attempts
@@ -323,6 +333,7 @@ impl TaskStep<'_> {
                 .or(initial_value(record, name))
                 .is_some_and(|value| may_hold_data(name, value))
         };
+
         let mut entries = vec![RunLogEntry::Node(step.clone())];
         let composites = self.graph.composites_around(&step.path);
         for (composite, frame) in composites.into_iter().zip(frame_paths(&step.path)) {

@@ -60,6 +60,7 @@ pub(super) fn of_task(
         }
         TaskCommand::Notebook(_) => return Ok(Vec::new()),
     };
+
     // A file that was edited after the snapshot is stored with the trace.
     let edited = load(trace.and_then(|trace| trace.input_files))?;
     let credentials = CredentialPaths::of([*graph]);
@@ -80,6 +81,7 @@ pub(super) fn of_task(
         if is_credential_text(&text) || is_password_text(path, &text) {
             continue;
         }
+
         let line = definition.and_then(|name| definition_line(text.as_bytes(), name));
         let line = line.unwrap_or(0) as u32;
         let is_truncated = content.size > SOURCE_BYTES_MAX;
@@ -128,6 +130,7 @@ fn module_path(
     if found.len() <= 1 {
         return found.pop();
     }
+
     let variable = |name: &str| task.environment.env.iter().find(|(key, _)| key == name);
     let search_paths = [PYTHON_PATH_VARIABLE, "PYTHONPATH"]
         .into_iter()
@@ -171,16 +174,19 @@ fn read_text(
     let Some(file) = if_available(ContentReader::new(blobs).open(content))? else {
         return Ok(None);
     };
+
     let mut bytes = Vec::new();
     file.take(SOURCE_BYTES_MAX)
         .read_to_end(&mut bytes)
         .map_err(|error| Error::storage("read", path, &error))?;
+
     // The limit may have cut a character.
     if let Err(error) = str::from_utf8(&bytes)
         && error.error_len().is_none()
     {
         bytes.truncate(error.valid_up_to());
     }
+
     Ok(String::from_utf8(bytes)
         .ok()
         .filter(|text| !text.contains('\0')))
@@ -218,6 +224,7 @@ mod tests {
         let snapshot = Tree::new(files.into()).unwrap();
         let mut task = Task::default();
         assert_eq!(module_path(&task, "steps", &snapshot, None), None);
+
         task.environment
             .env
             .push((PYTHON_PATH_VARIABLE.to_owned(), "lib:./src".to_owned()));

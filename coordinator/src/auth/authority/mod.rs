@@ -71,6 +71,7 @@ impl CertificateAuthority {
                 create_ca(&certificate, &key)?;
             }
         }
+
         // Freshly copied files could be empty after a power loss.
         sync_all(&[certificate.clone(), key.clone(), data_dir.to_owned()])?;
         let read = |path: &PathBuf| {
@@ -86,6 +87,7 @@ impl CertificateAuthority {
             .at(certificate.display().to_string())
             .with_help("restore authority.pem and authority.key from a backup")
         };
+
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| damaged())?;
         let member = CertificateClaims::from_der(&der)
             .and_then(|claims| claims.member)

@@ -21,6 +21,7 @@ pub fn check_client_name(name: &str) -> Result<(), Error> {
     } else {
         return Ok(());
     };
+
     let message = format!("invalid member name \"{}\"", sanitize(name));
     Err(Error::new(Code::Usage, message)
         .with_detail(reason)

@@ -38,6 +38,7 @@ fn a_certificate_names_its_member_and_is_backdated() {
     assert_eq!(claims.member, Some(anna()));
     assert_eq!(claims.not_before.plus(HOUR), NOW);
     assert_eq!(claims.not_after.since(NOW), CERTIFICATE_LIFETIME);
+
     // The CA survives a restart.
     assert_eq!(
         CertificateAuthority::open(dir.path())
@@ -106,12 +107,14 @@ fn expired_forged_and_foreign_tokens_are_refused() {
             .verify_join_token(text, now)
             .map_err(|error| error.message)
     };
+
     assert_eq!(verify(&text, NOW), Ok(token.id));
     assert!(
         verify(&text, NOW.plus(HOUR))
             .unwrap_err()
             .contains("expired at")
     );
+
     let forged = text.replace(&token.id.to_string(), &TokenId(8).to_string());
     let api_token = ours.tokens.issue_api_token(Role::Viewer, token);
     for invalid in [

@@ -57,6 +57,7 @@ impl Follower {
                 }
             });
         }
+
         let authority = CertificateAuthority::open(TempDir::new().unwrap().path()).unwrap();
         let runtime = tokio::runtime::Handle::current();
         let members = Members::start(
@@ -200,6 +201,7 @@ async fn a_new_token_works_before_the_follower_has_applied_it() {
         Caller::of(malformed.extensions()).submitter().name,
         "grafana"
     );
+
     let forged = token.replace("viewer", "admin");
     it.assert_refuses(with_token("/metrics", &forged), "not a valid API token")
         .await;
@@ -248,10 +250,12 @@ async fn a_signed_url_needs_no_credentials_but_ends_with_its_creator() {
             .sign(&grant, "a.png".as_ref());
         with_token(&format!("/{url}"), "").header(NAMESPACE_HEADER, "default")
     };
+
     assert_eq!(
         it.admit(url(clock::wall())).await.unwrap().get(),
         Some(&ml())
     );
+
     it.assert_refuses(url(WallTime(0)), "the URL expired").await;
     it.revoke("anna");
     it.assert_refuses(url(clock::wall()), "you were removed")
@@ -268,11 +272,13 @@ async fn only_coordinators_call_on_behalf_of_others() {
             it.get::<ClientAddress>().copied(),
         )
     };
+
     let forward = |extensions: &Extensions, role| {
         let mut request = with_certificate(LIST, it.certificate(role, "other"));
         describe_origin(extensions, request.headers_mut().unwrap());
         request
     };
+
     let token = it.invite("anna", NamespaceSet::single(ml()));
     let first = it
         .admit(with_token(LIST, &token).header(NAMESPACE_HEADER, "ml"))
@@ -280,9 +286,11 @@ async fn only_coordinators_call_on_behalf_of_others() {
         .unwrap();
     let second = it.admit(forward(&first, Role::Peer)).await.unwrap();
     assert_eq!(origin(&second), origin(&first));
+
     let (impostor, _, address) = origin(&it.admit(forward(&first, Role::Admin)).await.unwrap());
     assert_eq!(impostor.submitter().name, "other");
     assert_ne!(address, origin(&first).2);
+
     it.assert_refuses(
         forward(&Extensions::new(), Role::Peer),
         "no certificate or token",
@@ -346,6 +354,7 @@ async fn a_certificate_is_valid_only_until_expiry_and_in_its_cluster() {
         it.assert_refuses(with_certificate(LIST, certificate), reason)
             .await;
     }
+
     // The clock of the coordinator went back since the certificate was signed.
     let early = CertificateClaims {
         not_before: WallTime(i64::MAX),

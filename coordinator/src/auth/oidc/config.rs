@@ -103,6 +103,7 @@ pub fn parse(path: &Path, text: &str) -> Result<Vec<ProviderConfig>, Error> {
         let line = before.matches('\n').count() + 1;
         invalid(path, format_args!("line {line}: {}", error.message()))
     })?;
+
     // Two providers would share a redirect URI, so one could get the other's authorization codes.
     if file
         .providers
@@ -113,6 +114,7 @@ pub fn parse(path: &Path, text: &str) -> Result<Vec<ProviderConfig>, Error> {
     {
         return Err(invalid(path, "only one provider can have a `client_id`"));
     }
+
     file.providers
         .into_iter()
         .map(|(name, table)| table.validate(path, name))
@@ -131,6 +133,7 @@ impl ProviderTable {
                 "a name consists of up to {PROVIDER_NAME_BYTES_MAX} letters, digits, `.`, `-` and `_`"
             )));
         }
+
         // Anybody can get a token for any audience from a public provider.
         if self
             .bindings
@@ -139,6 +142,7 @@ impl ProviderTable {
         {
             return Err(error("every binding needs a `group` or `claims`"));
         }
+
         let base = self.issuer.trim_end_matches('/');
         let discovery_url = SecureUrl::try_from(format!("{base}/.well-known/openid-configuration"))
             .map_err(|reason| error(&format!("invalid `issuer`: {reason}")))?;
@@ -165,6 +169,7 @@ impl ProviderTable {
                 ));
             }
         };
+
         Ok(ProviderConfig {
             name,
             issuer: self.issuer,

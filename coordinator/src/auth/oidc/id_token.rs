@@ -95,11 +95,13 @@ impl<'a> UnverifiedToken<'a> {
         if nonce.is_some() && claims.text("nonce") != nonce {
             return Err(refused("it belongs to another sign-in"));
         }
+
         if let ProviderKind::Users(client) = &provider.kind
             && claims.text("azp").is_some_and(|party| party != client.id)
         {
             return Err(refused("it was issued to another client"));
         }
+
         // Many providers let users enter any address.
         if claims.values("email_verified") != ["true"] {
             claims.0.remove(EMAIL);
@@ -144,6 +146,7 @@ impl Claims {
                 claimed,
             ),
         };
+
         let grants = self.grants(provider);
         if grants == Grants::default() {
             let telling_claim = match provider.kind {
@@ -158,6 +161,7 @@ impl Claims {
                     provider.name
                 )));
         }
+
         let issuer = provider.issuer.clone();
         let session_lifetime = provider.session_lifetime;
         Ok(SsoIdentity {
@@ -176,6 +180,7 @@ impl Claims {
                 .iter()
                 .any(|value| pattern.matches(value))
         };
+
         let is_match = |binding: &&Binding| {
             binding
                 .group
@@ -186,6 +191,7 @@ impl Claims {
                     .iter()
                     .all(|(claim, pattern)| has(claim, pattern))
         };
+
         let mut matching: Vec<_> = provider.bindings.iter().filter(is_match).collect();
         matching.sort_by_key(|binding| binding.role);
         let mut grants = Grants::default();

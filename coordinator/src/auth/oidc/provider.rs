@@ -76,6 +76,7 @@ impl Provider {
             .with_detail(root_cause(&error))
             .with_help("check its `ca_file`, or install the package ca-certificates")
         };
+
         let mut http = Client::builder()
             .user_agent(concat!("dagmar/", env!("CARGO_PKG_VERSION")))
             // A redirect could lead to a URL without TLS.
@@ -88,6 +89,7 @@ impl Provider {
             let pem = std::fs::read(path).map_err(|error| Error::storage("read", path, &error))?;
             http = http.tls_certs_only(Certificate::from_pem_bundle(&pem).map_err(setup_error)?);
         }
+
         let http = http.build().map_err(setup_error)?;
         Ok(Provider {
             config,
@@ -130,6 +132,7 @@ impl Provider {
         {
             return last.result.clone();
         }
+
         let result = self.fetch_metadata(now).await.map(Arc::new);
         match &result {
             Ok(metadata) => {
@@ -138,6 +141,7 @@ impl Provider {
             }
             Err(error) => tracing::warn!(cause = error.details.join("; "), "{error}"),
         }
+
         *last = Some(Refresh {
             started_at: now,
             result: result.clone(),
@@ -154,6 +158,7 @@ impl Provider {
             );
             return Err(self.unavailable(cause));
         }
+
         let KeySet { keys } = self.get(&discovery.jwks_uri).await?;
         // A key of an unknown kind must not hide the others.
         let keys = keys
@@ -191,6 +196,7 @@ impl Provider {
             let parsed = serde_json::from_slice(&body).map(Ok);
             return parsed.map_err(|error| self.unavailable(format_args!("{url}: {error}")));
         }
+
         match serde_json::from_slice(&body) {
             Ok(rejection) if status.is_client_error() => Ok(Err(rejection)),
             _ => Err(self.unavailable(format_args!("{url}: HTTP status {status}"))),

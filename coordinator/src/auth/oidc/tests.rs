@@ -91,6 +91,7 @@ fn signed_tokens_with_wrong_claims_are_refused() {
     let now = get_current_timestamp();
     let anna = key.verify(USERS, &key.sign(json!({}))).unwrap();
     assert_eq!((&*anna.name, &*anna.subject), ("anna@example.com", "17"));
+
     for (changes, reason) in [
         (
             json!({"iss": "https://login.example.com.evil"}),
@@ -125,6 +126,7 @@ fn forged_tokens_are_refused() {
     let [header, payload, signature] = genuine.split('.').collect::<Vec<_>>()[..] else {
         panic!()
     };
+
     let part = |json: Json| URL_SAFE_NO_PAD.encode(json.to_string());
     let secret = EncodingKey::from_secret(json!(key.public).to_string().as_bytes()).unwrap();
     let promoted = part(claims(json!({"groups": ["leads"]})));
@@ -178,11 +180,13 @@ fn matching_bindings_grant_their_highest_roles() {
         Ok((None, None)),
         "only in `default`"
     );
+
     let auditor = json!({"email": "bo@audit.example.com"});
     assert_eq!(
         roles(auditor),
         Ok((Some(Role::Viewer), Some(Role::Submitter)))
     );
+
     for unbound in [
         json!({"groups": null}),
         json!({"groups": ["ml-interns", "ML", "*"]}),
@@ -306,6 +310,7 @@ async fn keys_are_refreshed_at_a_limited_rate_and_outlast_a_short_outage() {
     issuer.serve("/keys", Json::Null);
     now += REFRESH_INTERVAL_MIN;
     assert_refused(verify(&old, now).await, "unavailable");
+
     verify(&new, now).await.unwrap();
     now += METADATA_LIFETIME;
     assert_refused(verify(&new, now).await, "unavailable");

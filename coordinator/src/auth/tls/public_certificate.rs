@@ -110,6 +110,7 @@ mod tests {
         assert_eq!(presented(), *old.cert.der());
         let refused = PublicCertificate::open(&chain, &key).err().unwrap();
         assert!(refused.message.contains("does not fit"), "{refused}");
+
         fs::remove_file(&key).unwrap();
         assert_eq!(presented(), *old.cert.der());
         fs::write(&key, new.signing_key.serialize_pem()).unwrap();

@@ -67,6 +67,7 @@ async fn external_certificates_work_if_both_ends_have_them() {
             .unwrap()
             .is_externally_issued()
     );
+
     // A coordinator with a different CA is not trusted.
     write_certificate(&server.path().join(CERTIFICATE_FILE), &external_ca(), host);
     let refused = handshake(server.path(), &file).await.unwrap_err();

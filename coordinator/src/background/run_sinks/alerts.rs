@@ -129,6 +129,7 @@ impl AlertDispatcher {
         {
             return;
         }
+
         let sinks = self.sinks_by_namespace.entry(namespace.clone());
         let sinks = sinks
             .or_insert_with(|| self.sinks.for_namespace(namespace))
@@ -153,6 +154,7 @@ impl AlertDispatcher {
                 None,
             ),
         };
+
         let driver = self.driver.clone();
         let mode = self.sinks.alerts.clone();
         let leading_term = self.leading_term.clone();
@@ -171,6 +173,7 @@ impl AlertDispatcher {
             }
             Ok(())
         };
+
         sinks
             .queues
             .push(key, Delivery::until_done(run, Box::new(attempt)));
@@ -192,11 +195,13 @@ impl AlertDispatcher {
                 destinations.select(SinkKind::Notifier, &RunContext::from_bytes(context).ok()?)
             }
         };
+
         let refusal = match selected {
             Ok(destination) => return destination,
             Err(refusal) => refusal,
         };
         tracing::warn!(alert = pending.alert.id, "not delivered: {refusal}");
+
         // A local run warns about the names in its rules when it starts.
         if let (AlertMode::Local(local), None) = (&self.sinks.alerts, pending.event) {
             local.failures().insert(pending.number, refusal.to_string());
@@ -238,6 +243,7 @@ fn send(sink: &dyn RunSink, pending: &PendingAlert, mode: &AlertMode) -> Result<
             Err(error) => local.failures().insert(pending.number, error.to_string()),
         };
     }
+
     match sent {
         Err(error) if clock::wall().since(pending.alert.time) > RETRY_AGE_MAX => {
             tracing::warn!(alert = pending.alert.id, "not delivered: {error}");

@@ -73,6 +73,7 @@ impl DeliveryQueues {
             }
             by_name.insert(name.clone(), Queue { sender, pending: 0 });
         }
+
         let Some(queue) = by_name
             .get_mut(&name)
             .filter(|queue| queue.pending < QUEUE_CAPACITY)
@@ -83,6 +84,7 @@ impl DeliveryQueues {
             );
             return;
         };
+
         queue.pending += 1;
         // The thread ends only after it has removed its queue.
         let _ = queue.sender.send(delivery);
@@ -151,6 +153,7 @@ impl Delivery {
                 return None;
             }
         };
+
         let mut backoff = BACKOFFS.get(self.failures).copied();
         if self.is_endless {
             backoff = Some(backoff.unwrap_or(Duration::MAX).min(ENDLESS_BACKOFF_MAX));
@@ -207,6 +210,7 @@ mod tests {
                 move || _ = blocked.recv(),
             );
         }
+
         assert_eq!(queues.lock().len(), QUEUES_MAX + 1);
         assert_eq!(queues.lock()["host"].pending, QUEUE_CAPACITY);
         for key in [("operator", None), ("other url", Some("other host"))] {

@@ -71,6 +71,7 @@ impl ClusterBlobs {
         if let Some(salt) = shared.and_then(|bytes| bytes.try_into().ok()) {
             return Ok(Salt(salt));
         }
+
         let salt = own()?;
         store
             .put_bytes(SALT_FILE, salt.0.to_vec())

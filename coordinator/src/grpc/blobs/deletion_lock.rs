@@ -43,12 +43,14 @@ impl ClusterBlobs {
         if self.recently_removed().is_empty() {
             return Ok(guard);
         }
+
         let mut uses = BlobUses::collect(self, |it| blobs::follow_submission(it, submission))?;
         let mut referenced: HashSet<Digest> = uses.whole().chain(uses.packs()).collect();
         let mut maybe_removed = HashSet::new();
         for (_, blobs) in self.recently_removed().iter() {
             maybe_removed.extend(blobs.iter().filter_map(|blob| referenced.take(blob)));
         }
+
         uses.retain(|blob| maybe_removed.contains(&blob));
         let find_missing = |blobs: &[Digest]| {
             let present: HashSet<Digest> = self.sizes(blobs)?.into_iter().map(|it| it.0).collect();
@@ -58,6 +60,7 @@ impl ClusterBlobs {
                 .filter(|blob| !present.contains(blob))
                 .collect())
         };
+
         if uses.unsatisfied(&find_missing)?.is_empty() {
             return Ok(guard);
         }
@@ -78,6 +81,7 @@ impl ClusterBlobs {
                 .filter(|blob| !is_stored(*blob))
                 .collect()
         };
+
         if !self.is_shared() {
             return Ok(blobs_without(&|blob| self.store.renew(blob)));
         }

@@ -32,6 +32,7 @@ impl ClusterBlobs {
             };
             (*run.namespace() == namespace).then(|| run.run_id().clone())
         };
+
         let no_leader = |_| Error::new(Code::Unreachable, "the cluster has no leader");
         let found = timeout(LEADER_TIMEOUT, driver.cluster().read_async(find_run)).await;
         found.map_err(no_leader)??.ok_or_else(not_held)

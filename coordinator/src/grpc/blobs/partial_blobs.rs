@@ -77,6 +77,7 @@ impl<'a> PartialBlob<'a> {
                 Err(TryLockError::WouldBlock) => return Ok(None),
                 locked => locked?,
             }
+
             // The last holder of the lock may have turned this file into a blob.
             let metadata = file.metadata()?;
             let is_partial = fs::metadata(&path).is_ok_and(|named| named.ino() == metadata.ino());
@@ -85,6 +86,7 @@ impl<'a> PartialBlob<'a> {
             }
             file.set_len(offset).map(|()| Some(file))
         };
+
         let file = open().map_err(|error| Error::storage("write", &path, &error))?;
         let file = file.ok_or_else(|| {
             Error::new(
@@ -124,6 +126,7 @@ impl<'a> PartialBlob<'a> {
         content.rewind().map_err(to_error)?;
         let mut writer = self.store.writer()?;
         let adopted = writer.adopt_file(content, &self.path);
+
         // Before the commit: a stored blob must never have a name through which it is written.
         files::remove_if_exists(&self.path)?;
         let (actual, _) = adopted?;
@@ -166,6 +169,7 @@ mod tests {
             PartialBlob::open(&store, "bert", blob, 4).unwrap_err().code,
             Code::Busy
         );
+
         let mut partial = PartialBlob::open(&store, "anna", blob, 4).unwrap();
         assert_eq!(
             PartialBlob::open(&store, "anna", blob, 0).unwrap_err().code,
@@ -175,6 +179,7 @@ mod tests {
             partial.append(blob, 5, b"wo").unwrap_err().code,
             Code::Usage
         );
+
         partial.append(blob, 4, b"two").unwrap();
         partial.commit().unwrap();
         assert_eq!(store.content(blob).unwrap(), b"one two");

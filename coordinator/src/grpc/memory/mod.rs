@@ -95,6 +95,7 @@ impl RequestMemory {
         } else {
             (&self.shared, REQUEST_MESSAGE_BYTES_MAX)
         };
+
         let account = account(&caller, rule, request);
         Allowance(Arc::new(Reservations {
             buffers: Reservation::new(&pools.buffers, account.clone()),

@@ -120,6 +120,7 @@ impl Reservation {
         if !self.pool.has_room(&ledger, &self.account, added) {
             return false;
         }
+
         ledger.total += added;
         *ledger.groups.entry(self.account.group.clone()).or_default() += added;
         *ledger

@@ -225,6 +225,7 @@ impl Messages {
             [0, ..] => return Err(invalid("the request is incomplete")),
             _ => return Err(invalid("the request is not an uncompressed gRPC message")),
         };
+
         self.is_first = false;
         if length > self.reader.allowance.0.message_bytes_max {
             return Err(self.reader.refuse_oversized().await.into());

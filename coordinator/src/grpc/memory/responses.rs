@@ -25,6 +25,7 @@ pub(crate) async fn count_response(request: Request, next: Next) -> Response {
     if allowance.0.is_permanent {
         return response;
     }
+
     response.map(|body| {
         Body::new(CountedBody {
             body,
@@ -58,6 +59,7 @@ impl HttpBody for CountedBody {
             self.body = Body::empty();
             return Poll::Ready(Some(last_frame(&to_status(&error), self.is_grpc)));
         }
+
         let count = |data| {
             Bytes::from_owner(CountedData {
                 data,

@@ -23,6 +23,7 @@ fn large_graph() -> Bytes {
             true,
         );
     }
+
     let graph = Graph {
         name: "large".into(),
         sections: vec![section.finish()],

@@ -121,6 +121,7 @@ fn following_logs_does_not_read_the_state_while_nothing_changes() {
     let fragments = live.logs(&RunId::new("r"), query).unwrap();
     let next = || fragments.recv().unwrap().unwrap();
     assert_eq!((&*next().path, next().bytes), ("a", b"x".to_vec()));
+
     let before = reads.load(Ordering::SeqCst);
     for _ in 0..1_000 {
         next();

@@ -89,6 +89,7 @@ impl Instruments {
         while let Some((_, started_at)) = self.proposed.pop_front_if(|(last, _)| *last <= applied) {
             self.commit_seconds.record(started_at.elapsed());
         }
+
         // Each wait counts once: not on followers, and not when the log is replayed.
         let is_own = member.is_leader() && entry.term == member.role_state().term;
         self.queue_clock
@@ -113,6 +114,7 @@ impl Instruments {
             RaftRole::Follower { leader } => leader,
             RaftRole::Candidate => None,
         };
+
         let had_leader = std::mem::replace(&mut self.has_leader, leader.is_some());
         let Some(leader) = leader else {
             if had_leader {
@@ -120,6 +122,7 @@ impl Instruments {
             }
             return;
         };
+
         let previous = self.last_leader.replace((leader, term));
         if previous.is_some_and(|previous| previous != (leader, term)) {
             self.leader_changes.increment(1);

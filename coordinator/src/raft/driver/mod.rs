@@ -104,6 +104,7 @@ impl<L: WorkerTransport> Driver<L> {
         for reply_sender in self.parts.member.abandon() {
             reply_to(&reply_sender, Reply::Dropped);
         }
+
         let cause = result.as_ref().err().and_then(FailureCause::of_driver);
         if let Some((
             Peers {
@@ -129,12 +130,14 @@ impl<L: WorkerTransport> Driver<L> {
                 Err(_) => return Ok(()),
             }
         }
+
         self.drain_inputs()?;
         let member = &mut self.parts.member;
         // A new member without a vote would elect itself.
         if member.membership().voters.contains(&member.id()) {
             member.campaign();
         }
+
         while !self.is_stopping {
             self.process_outputs()?;
             self.wait()?;
@@ -291,6 +294,7 @@ impl<L: WorkerTransport> Driver<L> {
                         self.counters.count(event);
                     }
                 }
+
                 self.instruments.on_applied(member, entry.position);
                 let role_state = member.role_state();
                 if role_state.role == RaftRole::Leader && role_state.term == entry.position.term {

@@ -40,6 +40,7 @@ impl SnapshotWriter {
             // A driver that stopped meanwhile finds the snapshot at its next start.
             let _ = driver.send(input);
         };
+
         if let Err(error) = std::thread::Builder::new()
             .name("snapshot".to_owned())
             .spawn(work)

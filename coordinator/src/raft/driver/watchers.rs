@@ -40,6 +40,7 @@ impl Watchers {
             WatchFilter::Lifecycle => &mut self.lifecycle,
             WatchFilter::All => &mut self.all_events,
         };
+
         watchers.push(Watcher {
             events,
             dropped: 0,
@@ -62,6 +63,7 @@ impl Watchers {
                 self.by_run.remove(run);
             }
         }
+
         if !matches!(event, RunEvent::Node { .. }) {
             self.is_lagging |= broadcast(&mut self.lifecycle, event);
         }
@@ -174,17 +176,20 @@ mod tests {
         for run in 0..WATCHER_BACKLOG_MAX as u64 + 2 {
             watchers.publish(&started(run));
         }
+
         assert!(watchers.send_resets(), "the channel is full");
         let first = watched.try_iter().collect::<Vec<_>>();
         assert_eq!(first.len(), WATCHER_BACKLOG_MAX);
         assert!(first.iter().all(|item| matches!(item, WatchItem::Event(_))));
         assert!(!watchers.send_resets());
+
         watchers.publish(&started(5));
         let rest = watched.try_iter().collect::<Vec<_>>();
         assert!(matches!(
             rest[..],
             [WatchItem::Reset { missed: 2 }, WatchItem::Event(_)]
         ));
+
         drop(watched);
         watchers.publish(&started(6));
         assert!(watchers.lifecycle.is_empty());
@@ -208,12 +213,14 @@ mod tests {
             watchers.add(filter, events, Arc::downgrade(&alive));
             watched
         };
+
         let one = watch(WatchFilter::Run(RunNo(1)));
         let ends = watch(WatchFilter::Lifecycle);
         let all = watch(WatchFilter::All);
         for event in [started(2), node(1), node(2), node(2), ended(1), node(2)] {
             watchers.publish(&event);
         }
+
         let events = |watched: &crossbeam_channel::Receiver<WatchItem>| {
             let received = watched.try_iter().map(|item| match item {
                 WatchItem::Event(event) => event,
@@ -221,6 +228,7 @@ mod tests {
             });
             received.collect::<Vec<_>>()
         };
+
         assert_eq!(events(&one), [node(1), ended(1)]);
         assert_eq!(events(&ends), [started(2), ended(1)]);
         assert_eq!(events(&all).len(), 6);

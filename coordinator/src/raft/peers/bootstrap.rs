@@ -89,6 +89,7 @@ impl JoiningMember {
             };
             OpenLog::create_from(&self.log_dir, owner, recovered)
         };
+
         let mut logged = String::new();
         let mut last = String::new();
         let mut since = Instant::now();
@@ -116,6 +117,7 @@ impl JoiningMember {
                 }
                 BootstrapStep::Wait(reason) => reason,
             };
+
             if reason != last {
                 last = reason;
                 since = Instant::now();
@@ -167,6 +169,7 @@ fn next_step(
             return BootstrapStep::Join(cluster);
         }
     }
+
     let is_listed = responses
         .clone()
         .any(|(_, handshake)| handshake.instance_id == local.instance_id);
@@ -181,18 +184,21 @@ fn next_step(
             BootstrapStep::Wait(NOT_LISTED.to_owned())
         };
     }
+
     // A member that has just joined knows nobody yet.
     if let Some((address, ..)) = clustered.clone().next() {
         return BootstrapStep::Wait(format!(
             "waiting for {address} to finish joining its cluster"
         ));
     }
+
     let response = |address| {
         handshakes
             .iter()
             .find(|(source, _)| source == address)
             .map(|(_, reply)| reply)
     };
+
     let mut replicas = Vec::new();
     for address in addresses {
         match response(address) {
@@ -203,6 +209,7 @@ fn next_step(
             None => return BootstrapStep::Wait(format!("waiting for {address}")),
         }
     }
+
     let local_position = replicas
         .iter()
         .position(|(process, _)| *process == local.instance_id);
@@ -280,6 +287,7 @@ mod tests {
             &[founder.clone(), None, None],
             BootstrapStep::Join(ClusterId(9)),
         );
+
         // The first has lost its disk: it must not bootstrap another cluster.
         let joining = Some(handshake(2, Some(9), &[]));
         let member = Some(handshake(3, Some(9), &[1, 2, 3]));

@@ -32,11 +32,13 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
         if addresses != saved && save_addresses(&path, &addresses) {
             saved = addresses;
         }
+
         if !log_dir.exists() {
             // A driver that has stopped needs no report.
             let _ = driver.send(DriverInput::DiskFailed("the log is missing".to_owned()));
             return;
         }
+
         if let StateComparison::LocalDiverged(index) = roster.compare_states() {
             // A driver that has stopped needs no report.
             let _ = driver.send(DriverInput::Peer(PeerInput::Diverged(index)));
@@ -44,6 +46,7 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
         if roster.leader() != LeaderLocation::Local {
             continue;
         }
+
         let members = roster.members();
         if let Some((next, reason)) = better_leader(&members) {
             let to = next.address.as_ref().map(tracing::field::display);
@@ -52,6 +55,7 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
             let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
             continue;
         }
+
         let levels = roster.levels();
         is_current = is_current || is_at_level(levels.own, &driver).await;
         if !is_current && levels.common == levels.own {
@@ -66,6 +70,7 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
                 continue;
             }
         }
+
         // Whatever remains is retried in the next iteration.
         for change in pending_changes(&members) {
             match Peers::change_membership(&driver, change).await {
@@ -205,6 +210,7 @@ mod tests {
             &[MembershipChange::Remove(ReplicaId(3))],
         );
         check(&[one, two, new], &[MembershipChange::Promote(ReplicaId(4))]);
+
         // The disk was wiped twice, and the first new member was never promoted.
         let newest = (5, "c3", false, true);
         check(
@@ -246,6 +252,7 @@ mod tests {
             let next = better_leader(&members).map(|(member, _)| member.replica);
             assert_eq!(next, expected.map(ReplicaId));
         };
+
         check([false, true, false], None);
         check([true, true, false], Some(3));
         check([true, true, true], None);

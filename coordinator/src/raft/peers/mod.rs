@@ -151,10 +151,12 @@ impl Peers {
             });
             return;
         }
+
         if !self.streams.contains_key(&to) {
             let stream = self.open_stream(to);
             self.streams.insert(to, stream);
         }
+
         // Raft resends lost messages.
         let _ = self
             .streams
@@ -224,6 +226,7 @@ impl PeerStream {
         let Ok(channel) = self.network.dedicated_channel(&address) else {
             return;
         };
+
         let (requests, stream) = mpsc::channel(IN_FLIGHT_MAX);
         let header = v1::SendRaftMessagesRequest {
             header: Some(self.header.clone()),

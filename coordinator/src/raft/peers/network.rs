@@ -184,6 +184,7 @@ impl PeerNetwork {
                         .record_handshake(&peer, response.map_err(|error| failure_message(&error)));
                 });
             }
+
             handshakes.join_all().await;
             let has_cluster = roster.cluster().is_some();
             tokio::time::sleep(HANDSHAKE_INTERVALS[usize::from(has_cluster)]).await;
@@ -238,6 +239,7 @@ fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
     } else {
         Some(ClusterId(number(&handshake.cluster_id)?))
     };
+
     let members = handshake.members.into_iter();
     let members = members
         .map(|member| {

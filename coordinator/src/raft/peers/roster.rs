@@ -241,6 +241,7 @@ impl Roster {
                     .find(|other| other.index == index)
             })
         };
+
         let mut result = StateComparison::Equal;
         for local in &state.checksums {
             let differing = theirs(local.index).filter(|other| other.hash != local.hash);
@@ -500,6 +501,7 @@ mod tests {
                 roster.set_checksums(checksums);
                 continue;
             }
+
             let handshake = PeerHandshake {
                 instance_id: replica.0.into(),
                 replica,
@@ -554,6 +556,7 @@ mod tests {
             );
             roster.levels().common
         };
+
         assert_eq!(
             (members(&[1]), members(&[1, 2])),
             (LEVEL_MIN + 1, LEVEL_MIN)

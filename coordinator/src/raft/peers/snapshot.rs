@@ -52,6 +52,7 @@ impl SnapshotTransfer {
             raft_message: self.raft_message.clone(),
             ..<_>::default()
         };
+
         // Cannot fail: the channel is empty and its receiver is alive.
         let _ = requests.try_send(first);
         let mut service = PeerServiceClient::new(channel);
@@ -64,6 +65,7 @@ impl SnapshotTransfer {
             Ok(None) => Err(Error::new(Code::Unreachable, "the receiver disconnected")),
             Err(status) => Err(from_status(&status)),
         };
+
         let received = next().await?.received_chunk_count;
         let read = tokio::task::spawn_blocking(move || self.send_chunks(received, &requests));
         let read_error = |reason: String| {
@@ -93,6 +95,7 @@ impl SnapshotTransfer {
                 .blocking_send(request)
                 .map_err(|_| "the receiver disconnected".to_owned())
         };
+
         let mut to_skip = received;
         let mut visit = |chunk: &[u8]| match to_skip {
             0 => send(chunk, false),
@@ -101,6 +104,7 @@ impl SnapshotTransfer {
                 Ok(())
             }
         };
+
         if self.meta.index == BOOTSTRAP.0 {
             // A new cluster starts with an empty state, which has no snapshot file.
             let mut state = State::new();
@@ -163,6 +167,7 @@ pub fn receive(
     let partial = snapshots
         .begin(&meta, true)
         .map_err(|error| unusable(error.to_string()))?;
+
     // A sender that has gone closes its stream of chunks, too.
     let _ = responses.blocking_send(Ok(v1::InstallSnapshotResponse {
         received_chunk_count: partial.chunks(),

@@ -38,6 +38,7 @@ fn entries(first: u64, term: u64, lengths: &[usize]) -> PersistRequest {
         kind: EntryKind::Data,
         data: vec![index as u8; *length].into(),
     };
+
     let entries: Vec<_> = (first..).zip(lengths).map(entry).collect();
     let hard_state = HardState {
         term: Term(term),
@@ -118,12 +119,14 @@ fn for_each_crash_image(
                     );
                 }
             }
+
             written.apply(write);
             visit(
                 written.clone(),
                 format!("after write {index} of group {group}"),
             );
         }
+
         // The power fails: any subset of the unsynced writes is there, sector by sector.
         let count = writes.len() as u32;
         let subset_count = 1_u64.checked_shl(count).unwrap_or(u64::MAX);
@@ -133,12 +136,14 @@ fn for_each_crash_image(
             } else {
                 next_random(&mut random)
             };
+
             let mut image = synced.clone();
             for (index, write) in writes.iter().enumerate() {
                 if subset >> (index % 64) & 1 == 1 {
                     image.apply(write);
                 }
             }
+
             visit(image, format!("writes {subset:b} of group {group}"));
             let mut image = synced.clone();
             for write in writes {
@@ -191,6 +196,7 @@ fn check(name: &str, action: impl FnOnce(&mut LocalLogStore)) {
             .persist(&entries(index, 1, &[40 * index as usize]))
             .unwrap();
     }
+
     let meta = SnapshotMeta {
         index: LogIndex(first + 4),
         term: Term(1),
@@ -218,6 +224,7 @@ fn check(name: &str, action: impl FnOnce(&mut LocalLogStore)) {
                 .any(|item| matches!(item, FileOperation::Sync)),
         "{operations:?}"
     );
+
     let mut counts = [0; 2];
     for_each_crash_image(&image, &operations, &mut |image, description| {
         fs::write(probe.join("log.redb"), &image.0).unwrap();

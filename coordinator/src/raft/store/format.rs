@@ -423,6 +423,7 @@ mod tests {
             ))
             .is_err()
         );
+
         body[16] = 2;
         assert!(open_entry(&envelope::seal(EnvelopeKind::LogEntry, VERSION, &body)).is_err());
         seal_chunk(3, b"chunk", &mut body, &mut sealed);

@@ -60,6 +60,7 @@ impl LocalLogStore {
                 path: directory.into(),
             });
         }
+
         // Create the watermark before the log is renamed into place, since a log without a
         // watermark counts as damaged.
         let start = Watermark {
@@ -110,6 +111,7 @@ impl LocalLogStore {
                 path: directory.into(),
             });
         }
+
         // Taking the lock writes to the directory.
         if let Err(retired @ StoreError::Retired { .. }) = WatermarkFile::open(directory) {
             return Err(retired);
@@ -138,6 +140,7 @@ impl LocalLogStore {
             };
             watermark.write(watermark_of(owner, log.persist(&install)?))?;
         }
+
         let directory = directory.into();
         let store = LocalLogStore {
             log,
@@ -162,6 +165,7 @@ impl LocalLogStore {
                 path: directory.into(),
             });
         }
+
         let _lock = DirectoryLock::shared(directory)?;
         let (_, highest) = WatermarkFile::open(directory)?;
         let contents = LogFile::read_only(directory)?;
@@ -215,6 +219,7 @@ impl RaftLogStore for LocalLogStore {
                 held: snapshot_index,
             });
         }
+
         self.poison_on_error(|store| {
             let state = store.log.truncate_before(index)?;
             // Usually entries stay for followers. Truncating up to the snapshot is a purge.
@@ -278,6 +283,7 @@ fn reconcile(
         let message = format!("the snapshot at entry {} is missing", log_base.base.index);
         return Err(StoreError::corrupt(directory, message));
     }
+
     let base = newest.unwrap_or(log_base.base);
     let recovered = RecoveredLog {
         hard_state: state.hard_state,
@@ -325,6 +331,7 @@ mod tests {
             while replica.ready().is_some() {}
             persist
         };
+
         let temp = tempfile::tempdir().unwrap();
         let directory = temp.path().join("log");
         let (mut store, _) =
@@ -333,6 +340,7 @@ mod tests {
         let lost = write(b"lost");
         let first = store.persist(&lost).unwrap_err();
         assert!(matches!(first, StoreError::Io { .. }), "{first}");
+
         for retried in [store.persist(&lost), store.sync_watermark()] {
             let retried = retried.unwrap_err();
             assert!(matches!(&retried, StoreError::Poisoned { .. }), "{retried}");
@@ -341,6 +349,7 @@ mod tests {
                 "{retried}"
             );
         }
+
         drop(store);
         let opened = LocalLogStore::open(&directory).unwrap();
         assert_eq!(

@@ -67,6 +67,7 @@ fn acquire(file: &mut File, operation: FlockOperation, directory: &Path) -> Resu
                 errno.into(),
             ));
         }
+
         if started_at.elapsed() >= LOCK_TIMEOUT {
             let mut text = String::new();
             // The pid is only for the message, which does without it if necessary.

@@ -121,6 +121,7 @@ impl LogFile {
             records.insert(BASE_KEY, &log_base.seal()[..])?;
             Ok(())
         };
+
         let filled =
             write_base().and_then(|()| log.write_tables(&transaction, &persist, None, state));
         filled.map_err(|error| redb_error(&staging, error))?;
@@ -148,12 +149,14 @@ impl LogFile {
                 path: directory.into(),
             });
         }
+
         let backend = LogFileBackend::open(&path).map_err(StoreError::io("open", &path))?;
         refuse_empty_file(&path, backend.len().map_err(StoreError::io("read", &path))?)?;
         let read = read_verified(directory, &path, backend.clone());
         if read.is_err() {
             backend.close();
         }
+
         let (database, contents) = read?;
         let owner = contents.log_base.owner;
         let state = contents.state;
@@ -255,6 +258,7 @@ impl LogFile {
             state.first = LogIndex(base.index.0 + 1);
             state.last = base.index;
         }
+
         if let (Some(first), Some(last)) = (persist.entries.first(), persist.entries.last()) {
             assert!(
                 state.first <= first.index && first.index.0 <= state.last.0 + 1,
@@ -265,6 +269,7 @@ impl LogFile {
             );
             state.last = last.index;
         }
+
         let transaction = self.begin_write()?;
         self.write_tables(&transaction, persist, base, state)
             .map_err(|error| redb_error(&self.path, error))?;
@@ -288,11 +293,13 @@ impl LogFile {
             records.insert(BASE_KEY, &log_base.seal()[..])?;
             entries.retain(|_, _| false)?;
         }
+
         if let Some(first) = persist.entries.first()
             && first.index <= self.state.last
         {
             entries.retain_in(first.index.0.., |_, _| false)?;
         }
+
         for entry in &persist.entries {
             format::seal_entry(entry, &mut self.body, &mut self.sealed);
             entries.insert(entry.index.0, &self.sealed[..])?;
@@ -358,6 +365,7 @@ fn read_verified(
         let contents = read_all(&database, path)?;
         Ok((database, contents))
     };
+
     // A few damaged bytes make redb panic before it has verified them. Where a panic ends the
     // process, the panic hook asks what was under way.
     let guard = panic_context::opening(directory);
@@ -424,6 +432,7 @@ fn read_entries(
         }
         entries.push(entry);
     }
+
     let last = state.first.0 + entries.len() as u64 - 1;
     if last != state.last.0 {
         let message = format!(

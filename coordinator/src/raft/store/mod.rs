@@ -91,6 +91,7 @@ pub fn time_commits(
             hard_state,
         }
     };
+
     let first = base.index.0 + 1;
     let (mut store, _) = LocalLogStore::create(directory, owner, &base, &next(first))?;
     let mut durations = Vec::with_capacity(commits);

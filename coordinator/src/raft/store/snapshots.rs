@@ -97,6 +97,7 @@ impl LocalSnapshots {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
             Err(error) => return Err(StoreError::io("create", &self.directory)(error)),
         };
+
         let path = self
             .path((meta.index, meta.term))
             .with_extension(&PARTIAL_SUFFIX[1..]);
@@ -254,12 +255,14 @@ impl PartialSnapshot<'_> {
                 .map_err(StoreError::io("write", &self.path))?;
             add_chunk(&mut self.footer, &chunk);
         }
+
         sealed = self.footer.seal();
         let length = sealed.len() as u64;
         sealed.extend_from_slice(&length.to_le_bytes());
         self.file
             .write_all(&sealed)
             .map_err(StoreError::io("write", &self.path))?;
+
         // 1. The bytes, 2. the name, 3. the directory with the name: durable in this order.
         self.file
             .sync_all()
@@ -342,6 +345,7 @@ fn read_chunks(
         add_chunk(&mut actual, chunk);
         visit(chunk).map_err(|reason| StoreError::corrupt(path, reason))?;
     }
+
     if actual != footer || file.limit() != 0 {
         return Err(StoreError::corrupt(
             path,
@@ -432,6 +436,7 @@ mod tests {
                 .finish(&mut [chunk(0), chunk(1), Err(broken)].into_iter())
                 .is_err()
         );
+
         // Half of a chunk is cut off.
         let path = snapshots.file(&meta).with_extension(&PARTIAL_SUFFIX[1..]);
         OpenOptions::new()
@@ -442,6 +447,7 @@ mod tests {
             .unwrap();
         let partial = snapshots.begin(&meta, true).unwrap();
         assert_eq!(partial.chunks(), 2);
+
         partial.finish(&mut [chunk(2)].into_iter()).unwrap();
         let mut actual = Vec::new();
         let mut visit = |chunk: &[u8]| {

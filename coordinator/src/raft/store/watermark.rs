@@ -53,6 +53,7 @@ impl WatermarkFile {
             }
             Err(error) => return Err(StoreError::io("open", &path)(error)),
         };
+
         let read = |slot: u64| -> Result<Result<Watermark, EnvelopeError>, StoreError> {
             let mut bytes = [0; SEALED_BYTES];
             match file.read_exact_at(&mut bytes, slot * SLOT_BYTES) {
@@ -66,6 +67,7 @@ impl WatermarkFile {
                 Err(error) => Err(StoreError::io("read", &path)(error)),
             }
         };
+
         let slots = [read(0)?, read(1)?];
         if let Some(Err(newer @ EnvelopeError::UnsupportedVersion { .. })) =
             slots.iter().find(is_newer)
@@ -75,11 +77,13 @@ impl WatermarkFile {
                 path,
             });
         }
+
         if slots.contains(&Err(EnvelopeError::Retired)) {
             return Err(StoreError::Retired {
                 path: directory.into(),
             });
         }
+
         let highest = slots
             .iter()
             .flatten()

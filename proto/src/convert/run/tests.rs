@@ -170,12 +170,15 @@ fn a_submission_round_trips_sorted_and_an_invalid_one_is_rejected() {
             .collect(),
         context: Default::default(),
     };
+
     let decoded = submission(submit_request(submission_of(&["b", "a"])));
     assert_eq!(decoded, Ok(submission_of(&["a", "b"])));
     assert!(submission(submit_request(submission_of(&["a", "a"]))).is_err());
+
     let mut message = submit_request(submission_of(&["a"]));
     message.request_id.pop();
     assert_eq!(submission(message), Err(MalformedMessage("request_id")));
+
     let mut message = submit_request(submission_of(&["a"]));
     message.parameters[0].json = "{".into();
     assert_eq!(submission(message), Err(MalformedMessage("json")));
@@ -188,6 +191,7 @@ fn the_kind_of_a_value_is_a_field_and_never_read_from_its_name() {
         (file.kind(), file.name.as_str()),
         (v1::OutputKind::File, "out.csv")
     );
+
     let decoded = |kind: i32, name: &str| {
         let value = v1::NamedValue {
             kind,
@@ -198,6 +202,7 @@ fn the_kind_of_a_value_is_a_field_and_never_read_from_its_name() {
             .map(|values| OutputKind::of(&values[0].0))
             .ok()
     };
+
     assert_eq!(decoded(file.kind, "out.csv"), Some(OutputKind::File));
     assert_eq!(
         decoded(0, &OutputKind::File.key("out.csv")),

@@ -17,6 +17,7 @@ steps:
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     controller.failing_pods.push("a".to_owned());
     assert_eq!(controller.run(), Phase::Failed);
+
     project.dagmar(&["import", "-c", "argo.yaml"]);
     assert_eq!(
         project.dagmar(&["logs", "r/tell"]).out,
@@ -44,6 +45,7 @@ fn a_file_of_secrets_that_no_pod_gets_is_refused() {
         output.code == Some(2) && output.err.contains("secrets: {type: env}"),
         "{output:?}"
     );
+
     let in_image = project
         .read("pipeline.yaml")
         .replace("dotenv", "dotenv, location: /etc/app.env");

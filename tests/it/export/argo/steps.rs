@@ -33,6 +33,7 @@ fn a_run_does_not_use_the_records_of_another_plan() {
     let project = argo_project("steps: {a: {command: 'true'}}");
     export(&project);
     assert_eq!(execute(&project, &["a"]).code, Some(0));
+
     let first = project.read("workflow.yaml");
     project.write("pipeline.yaml", "steps: {a: {command: 'exit 1'}}");
     export(&project);
@@ -42,6 +43,7 @@ fn a_run_does_not_use_the_records_of_another_plan() {
             "{output:?}"
         );
     }
+
     project.write("workflow.yaml", &first);
     assert_eq!(
         execute(&project, &[]).code,
@@ -67,12 +69,14 @@ steps:
             steps.map(|step| execute(&project, step).code),
             [0, 0, 1, 1].map(Some)
         );
+
         project.dagmar(&["import", "-c", "argo.yaml"]);
         assert_eq!(
             project.dagmar(&["logs", "r/count[1].add"]).out,
             "ran\n",
             "{flags}"
         );
+
         let record = project.run_log("r").expect("it exists");
         assert_eq!(record["steps"]["count"]["status"], "CANCELLED", "{flags}");
     }
@@ -154,6 +158,7 @@ steps:
         compiled.err.contains("`reuse` has no effect on Argo"),
         "{compiled:?}"
     );
+
     let output = execute(&project, &["a"]);
     assert_eq!(
         output.out, "'model.bin' {'rates': [1e-05, {'deep': None}]}\n",
@@ -181,6 +186,7 @@ fn plugins_run_in_the_containers_of_an_exported_run() {
         .lines()
         .filter(|it| !it.starts_with("executor"))
         .collect();
+
     // The directory of a container is gone when it ends.
     let project_dir = project.path("").display().to_string();
     let absolute = |text: String, key| text.replace(key, &format!("{key}{project_dir}/"));

@@ -58,6 +58,7 @@ fn manifest(job: &Job, worker: &WorkerTemplate) -> Json {
     if job.gpus > 0 {
         amounts["nvidia.com/gpu"] = job.gpus.to_string().into();
     }
+
     let mut container = json!({
         "name": "worker",
         "image": worker.image,
@@ -79,6 +80,7 @@ fn manifest(job: &Job, worker: &WorkerTemplate) -> Json {
         volumes.push(json!({"name": "token", "secret": {"secretName": secret, "items": items}}));
         mounts.push(json!({"name": "token", "mountPath": SECRET_MOUNT_PATH, "readOnly": true}));
     }
+
     container["volumeMounts"] = mounts.into();
     let labels = json!({"app.kubernetes.io/name": "dagmar-worker"});
     let mut spec = json!({
@@ -100,6 +102,7 @@ fn manifest(job: &Job, worker: &WorkerTemplate) -> Json {
     if let Some(limit) = job.time_limit {
         spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).into();
     }
+
     json!({
         "apiVersion": "batch/v1",
         "kind": "Job",

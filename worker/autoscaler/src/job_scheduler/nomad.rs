@@ -51,6 +51,7 @@ fn job_spec(job: &Job, worker: &WorkerTemplate) -> Json {
     if job.gpus > 0 {
         resources["Devices"] = json!([{"Name": "gpu", "Count": job.gpus}]);
     }
+
     let mut group = json!({
         "Name": "worker",
         // A restart under the same name would be mistaken for the original worker.

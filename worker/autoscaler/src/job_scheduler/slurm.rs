@@ -103,6 +103,7 @@ mod tests {
                 "{line}"
             );
         };
+
         check("p-1-2|None", "p-1-2", None);
         check("p-1-2|Priority\n", "p-1-2", None);
         check(

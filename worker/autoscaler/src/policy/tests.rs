@@ -85,6 +85,7 @@ fn a_worker_is_started_once_for_each_step_up_to_the_limit() {
     let demand = [queued(2, 4_000), queued(9, 1_000)];
     assert_eq!(harness.poll(&demand), [4, 4, 1, 1, 1]);
     assert_eq!(harness.poll(&demand), [0; 0]);
+
     harness.observed.jobs.clear();
     harness.observed.workers.clear();
     // The earlier steps have started, and new ones are queued.
@@ -130,6 +131,7 @@ fn a_job_asks_for_what_its_steps_ask_for() {
         unlabelled.review.unsatisfiable,
         ["1.5 CPUs, 2 GPUs, 4.0 GB of memory and zone=a"]
     );
+
     let labels = vec![("zone".to_owned(), "a".to_owned())];
     let mut harness = Harness::new(PoolConfig { labels, ..pool() });
     harness.poll(&demand);
@@ -139,6 +141,7 @@ fn a_job_asks_for_what_its_steps_ask_for() {
         "{job:?}"
     );
     assert!(pool().owns(&job.name) && !pool().owns("p-worker-1"));
+
     let time_limit = Some(Span::from_secs(3_600 + 600 + 120));
     let name = job.name.clone();
     assert_eq!(
@@ -167,6 +170,7 @@ fn jobs_whose_workers_never_join_back_off() {
         }
         harness.observed.jobs.clear();
     }
+
     assert_eq!(submitted, [0, 11, 32, 73, 154]);
     harness.now = BootTime(400_000_000);
     harness.poll(&[queued(1, 1_000)]);
@@ -183,6 +187,7 @@ fn jobs_that_can_never_start_free_their_slots() {
     });
     let demand = [queued(2, 9_000), queued(1, 1_000)];
     assert_eq!(harness.poll(&demand), [9, 9]);
+
     let reason = "PartitionNodeLimit".to_owned();
     for it in harness.observed.jobs.values_mut() {
         *it = Some(reason.clone());
@@ -190,6 +195,7 @@ fn jobs_that_can_never_start_free_their_slots() {
     let cancelled: Vec<_> = harness.observed.jobs.clone().into_iter().collect();
     assert_eq!(harness.poll(&demand), [1], "the other class backs off");
     assert_eq!(harness.review.stuck_jobs, cancelled);
+
     harness.observed.jobs.clear();
     harness.policy.pending.clear();
     harness.now = harness.now + Span::from_secs(11);
@@ -220,14 +226,17 @@ fn jobs_that_are_too_large_for_any_node_are_followed_by_smaller_ones() {
     let demand = [queued(12, 1_000)];
     harness.cpus_max = 8;
     assert_eq!(harness.poll(&demand), [12]);
+
     harness.now = harness.now + BACKOFF_INITIAL;
     assert_eq!(harness.poll(&demand), [6]);
     for reason in harness.observed.jobs.values_mut() {
         *reason = Some("PartitionConfig".to_owned());
     }
+
     assert_eq!(harness.poll(&demand), [0; 0]);
     harness.now = harness.now + BACKOFF_INITIAL + BACKOFF_INITIAL;
     assert_eq!(harness.poll(&demand), [3]);
+
     harness.join(&JoinedWorker::default());
     assert_eq!(harness.poll(&demand), [3; 4]);
 }
@@ -286,6 +295,7 @@ fn workers_that_cannot_take_their_steps_are_reported_and_tried_one_by_one() {
             ..pool()
         });
         assert_eq!(harness.poll(&demand), [1, 1]);
+
         harness.join(&worker);
         assert_eq!(harness.poll(&demand), [0; 0]);
         assert!(
@@ -293,6 +303,7 @@ fn workers_that_cannot_take_their_steps_are_reported_and_tried_one_by_one() {
             "{:?}",
             harness.review
         );
+
         harness.now = harness.now + BACKOFF_INITIAL;
         assert_eq!(
             harness.poll(&demand),
@@ -300,6 +311,7 @@ fn workers_that_cannot_take_their_steps_are_reported_and_tried_one_by_one() {
             "the idle workers are still there"
         );
         assert_eq!(harness.review, PoolReview::default());
+
         harness.observed.jobs.clear();
         assert_eq!(harness.poll(&demand), [1]);
         harness.join(&good);
@@ -316,6 +328,7 @@ fn a_job_stays_pending_until_the_configured_timeout() {
     });
     let mut cancelled = Vec::new();
     assert_eq!(harness.poll(&[queued(1, 1_000)]), [1]);
+
     for second in 0..130 {
         harness.now = BootTime(second * 1_000_000);
         for (job, reason) in harness
@@ -328,6 +341,7 @@ fn a_job_stays_pending_until_the_configured_timeout() {
             harness.policy.cancel_failed(harness.now, &job);
         }
     }
+
     assert_eq!(
         cancelled,
         [60, 120],

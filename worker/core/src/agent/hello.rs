@@ -73,6 +73,7 @@ impl Agent {
         if is_debounced || unhealthy_reason.as_deref() == self.unhealthy_reason() {
             return;
         }
+
         self.disconnect(DisconnectReason::HealthChanged, out);
         self.unhealthy = unhealthy_reason.map(|reason| (reason, now));
         if self.unhealthy.is_some() {

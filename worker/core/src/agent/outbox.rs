@@ -31,6 +31,7 @@ impl Agent {
         else {
             return;
         };
+
         let Some(lease) = self.fences.get_mut(fence) else {
             return;
         };
@@ -57,6 +58,7 @@ impl Agent {
                 .returned
                 .push(ReturnedLease::not_staged(fence, reason)),
         }
+
         if mem::take(&mut lease.start_reported) {
             stream.toggle_started(fence);
         }
@@ -73,6 +75,7 @@ impl Agent {
         {
             self.disconnect(DisconnectReason::Silent, out);
         }
+
         let Some(stream) = self
             .stream
             .as_mut()
@@ -80,6 +83,7 @@ impl Agent {
         else {
             return;
         };
+
         let mut started = outbox.started;
         started.retain(|trial| {
             let Some(lease) = self
@@ -118,6 +122,7 @@ impl Agent {
             self.outcomes_wait_since = None;
             return Vec::new();
         }
+
         let since = *self.outcomes_wait_since.get_or_insert(now);
         let is_heartbeat_due = self
             .stream
@@ -143,6 +148,7 @@ fn send_outcomes(stream: &mut Stream, outcomes: Vec<Outcome>, out: &mut Vec<Agen
         stream.send(FromWorker::Outcomes(outcomes), out);
         return;
     }
+
     let mut chunk = Vec::new();
     let mut bytes = 0;
     for outcome in outcomes {

@@ -54,6 +54,7 @@ impl Agent {
             });
             return;
         }
+
         let stream = self
             .stream
             .as_mut()
@@ -61,6 +62,7 @@ impl Agent {
         let Some(stream) = stream.filter(|_| next_check <= now) else {
             return;
         };
+
         let leased = leased_functions(&self.fences);
         for (function, check_at) in self.residents.0.iter_mut().filter(|(_, at)| **at <= now) {
             *check_at = now + RESIDENT_POLL_INTERVAL;

@@ -37,6 +37,7 @@ fn an_exclusive_trial_starts_only_before_its_deadline() {
     harness.end_process(2, TrialStatus::Succeeded);
     harness.advance(1);
     harness.assert_actions("outcomes 2:Succeeded");
+
     // The deadline counts from the sending of the heartbeat, not from its acknowledgement.
     harness.seconds = 4;
     harness.message_count(ToWorker::HeartbeatAck { number: 1 });
@@ -78,6 +79,7 @@ fn exclusive_and_non_idempotent_trials_are_not_dispatched_ahead() {
     ]));
     harness.assert_actions("runs 1");
     harness.end_process(1, TrialStatus::Succeeded);
+
     // Both start at once; the trial without guarantees waits behind them at the supervisor.
     harness.assert_actions("runs 2, runs 3, runs 4");
 }

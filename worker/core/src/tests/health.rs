@@ -63,6 +63,7 @@ fn a_hello_has_the_reason_until_the_worker_has_recovered() {
             other => panic!("{other:?}"),
         }
     };
+
     report_health(&mut harness, Some("disk full"));
     harness.advance(9);
     report_health(&mut harness, None);
@@ -71,10 +72,12 @@ fn a_hello_has_the_reason_until_the_worker_has_recovered() {
         Some("disk full"),
         "it does not flap"
     );
+
     harness.advance(1);
     report_health(&mut harness, None);
     harness.assert_actions("leaves HealthChanged");
     assert_eq!(reason(&mut harness), None);
+
     report_health(&mut harness, None);
     harness.assert_actions("");
 }
@@ -90,6 +93,7 @@ fn a_staging_failure_is_returned_with_a_bounded_reason() {
     let Some(FromWorker::Returned(returned)) = messages_sent(&mut harness, failed).pop() else {
         panic!()
     };
+
     let staging_failure = Some("€".repeat(WORKER_REASON_BYTES_MAX / 3).into());
     assert_eq!(
         returned,

@@ -40,6 +40,7 @@ fn an_idle_function_is_reported_until_it_is_released() {
         harness.agent.next_wakeup(),
         Some(BootTime(0) + RESIDENT_IDLE_DELAY)
     );
+
     for _ in 0..2 {
         harness.advance(1);
         harness.assert_actions("idle m:f");

@@ -31,6 +31,7 @@ fn the_supervisors_of_several_tenants_get_no_more_than_the_cpus() {
         states(&harness),
         [Running, Running, Running, Queued, Queued, Queued]
     );
+
     for (ended, expected) in [
         (1, [Gone, Running, Running, Queued, Queued, Queued]),
         (2, [Gone, Gone, Running, Running, Queued, Queued]),

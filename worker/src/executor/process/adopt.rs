@@ -109,6 +109,7 @@ fn adopt(
     for (fence, entry) in starts.iter() {
         gpus.restore(*fence, entry.gpus.clone());
     }
+
     gpus.update_claims();
     for fence in adopted.keys() {
         let trial = &leftovers.open[fence];
@@ -117,6 +118,7 @@ fn adopt(
             warn!("killing the step with lease {fence}: its start is not in the journal");
             hello.push(&Request::Kill { fence: fence.0 });
         }
+
         let output = environments.output_path(trial.trial.run, *fence);
         let run = entry.map(|entry| entry.start.name.run_id.clone());
         let workspace = match entry.and_then(|entry| Some((&entry.start, entry.pool?))) {
@@ -131,6 +133,7 @@ fn adopt(
         }
         running.insert(*fence, restored);
     }
+
     if !running.is_empty() {
         config.attempts.iter().for_each(Attempts::resume_serving);
     }
@@ -161,6 +164,7 @@ fn adopt(
     };
     let shared = Shared::new(trials, logs, config.limits.clone());
     let supervisor = adoptable.adopt(Listener::new(shared.clone()).forward_to(report))?;
+
     // The second list arrives after all unacknowledged exits.
     hello.push(&Request::List);
     supervisor.send(&hello)?;
@@ -209,6 +213,7 @@ pub(in crate::executor) fn restore_running(
         task_secrets.add_from_process(&start.task, pid);
         config.secret_caches.masks(&task_secrets).unwrap_or(current)
     };
+
     let masks = start.and_then(secrets);
     let collects_exports = exported_variables::exports_path(&output).exists();
     let attempt = config

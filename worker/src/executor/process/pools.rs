@@ -103,6 +103,7 @@ impl TrialRunner {
         if task.placement.amounts.is_empty() {
             return true;
         }
+
         let mut residents = self.residents();
         let running = trials
             .running

@@ -50,12 +50,14 @@ fn write_many(segments: &LogStore) -> Vec<(Fence, Written, LogRange)> {
             .wrapping_add(1442695040888963407);
         (seed >> 33) % bound
     };
+
     let mut written: HashMap<u64, Written> = HashMap::new();
     let mut finished = Vec::new();
     for fence in 1..=20 {
         segments.start(Fence(fence));
         written.insert(fence, Written::default());
     }
+
     for step in 0..3_000 {
         let fence = 1 + random(20);
         let Some(expected) = written.get_mut(&fence) else {
@@ -66,6 +68,7 @@ fn write_many(segments: &LogStore) -> Vec<(Fence, Written, LogRange)> {
         } else {
             LogStream::Stdout
         };
+
         let bytes = vec![step as u8; random(9_000) as usize];
         segments.append(Fence(fence), text(stream, &bytes));
         expected[stream as usize].extend_from_slice(&bytes);
@@ -76,6 +79,7 @@ fn write_many(segments: &LogStore) -> Vec<(Fence, Written, LogRange)> {
         if random(50) == 0 {
             segments.flush_sealed();
         }
+
         if let Some(expected) = written.get(&fence) {
             let live = segments
                 .read_live(Fence(fence), 0, usize::MAX)
@@ -84,6 +88,7 @@ fn write_many(segments: &LogStore) -> Vec<(Fence, Written, LogRange)> {
             assert_eq!(&collect(&live.texts), expected);
         }
     }
+
     segments.flush();
     for (fence, expected) in written {
         let location = segments.finish(Fence(fence), 0, false).location.unwrap();
@@ -103,12 +108,14 @@ fn interleaved_attempts_read_back_their_own_output() {
             written,
             "{fence}"
         );
+
         let mut found = Written::default();
         search(directory.path(), fence, &mut |text| {
             found[text.stream as usize].extend_from_slice(text.bytes);
         })
         .unwrap();
         assert_eq!(found, written, "{fence}");
+
         let located = locate(directory.path(), fence).unwrap();
         assert_eq!(located, Some(location), "{fence}");
     }
@@ -123,6 +130,7 @@ fn short_output_is_one_chunk_and_no_output_is_none() {
     segments.start(Fence(2));
     segments.append(Fence(1), text(LogStream::Stdout, b"hello\n"));
     assert_eq!(segments.finish(Fence(2), 0, true).location, None);
+
     let finished = segments.finish(Fence(1), 3, true);
     assert_eq!(finished.last_lines, "hello");
     let location = finished.location.unwrap();
@@ -135,11 +143,13 @@ fn short_output_is_one_chunk_and_no_output_is_none() {
         None,
         "the attempt has already finished"
     );
+
     segments.flush_sealed();
     let length = fs::metadata(segment_path(directory.path(), 1))
         .unwrap()
         .len();
     assert_eq!(length, location.length);
+
     // The next worker in the same directory starts a new segment.
     let next = LogStore::open(directory.path()).unwrap();
     next.start(Fence(3));
@@ -166,6 +176,7 @@ fn a_follower_sees_each_byte_once_and_detects_the_end() {
             from = live.next;
         }
     }
+
     loop {
         let live = segments.read_live(Fence(1), from, 4_096).unwrap().unwrap();
         if live.texts.is_empty() {
@@ -174,6 +185,7 @@ fn a_follower_sees_each_byte_once_and_detects_the_end() {
         seen.extend(live.texts.into_iter().flat_map(|text| text.bytes));
         from = live.next;
     }
+
     assert!(seen == written, "{} of {} bytes", seen.len(), written.len());
     segments.finish(Fence(1), 0, false);
     assert_eq!(segments.read_live(Fence(1), from, 1).unwrap(), None);
@@ -210,6 +222,7 @@ fn corruption_is_an_error_and_a_torn_tail_is_not_served() {
         .unwrap();
     assert!(matches!(error, LogSegmentError::Damaged(1, _)));
     assert_eq!(error.path(directory.path()), path);
+
     fs::write(
         &path,
         &intact[..(location.offset + location.length) as usize - 1],
@@ -219,12 +232,14 @@ fn corruption_is_an_error_and_a_torn_tail_is_not_served() {
         read_stored(directory.path(), *fence, location),
         Err(LogSegmentError::Damaged(1, _))
     ));
+
     let mut found = 0;
     search(directory.path(), *fence, &mut |text| {
         found += text.bytes.len()
     })
     .unwrap();
     assert!(found < written.concat().len());
+
     fs::remove_file(&path).unwrap();
     assert!(matches!(
         read_stored(directory.path(), *fence, location),
@@ -249,6 +264,7 @@ fn every_bit_flip_and_truncation_is_detected() {
             segments.finish(fence, 0, false).location.unwrap(),
         ));
     }
+
     segments.flush_sealed();
     let path = segment_path(directory.path(), 1);
     let intact = fs::read(&path).unwrap();
@@ -257,6 +273,7 @@ fn every_bit_flip_and_truncation_is_detected() {
         let append = &mut |text: LogText<&[u8]>| found.extend_from_slice(text.bytes);
         search(directory.path(), fence, append).map(|()| found)
     };
+
     for bit in 0..intact.len() * 8 {
         let mut damaged = intact.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
@@ -272,6 +289,7 @@ fn every_bit_flip_and_truncation_is_detected() {
             assert!(searched(*fence).is_err(), "bit {bit} passes for a torn end");
         }
     }
+
     for length in 0..intact.len() {
         fs::write(&path, &intact[..length]).unwrap();
         for (fence, text, location) in &locations {
@@ -318,9 +336,11 @@ fn an_attempt_resumes_where_its_daemon_died() {
     let segments = LogStore::open(directory.path()).unwrap();
     segments.resume(&[fence].into(), first).unwrap();
     assert_eq!(fs::read(&path).unwrap(), intact, "the torn end is cut off");
+
     segments.append_at(fence, 2, text(LogStream::Stdout, b"e two "));
     segments.append_at(fence, 0, text(LogStream::Stdout, b"one "));
     segments.append_at(fence, 8, text(LogStream::Stdout, b"three"));
+
     // Three bytes were never received.
     segments.append_at(fence, 16, text(LogStream::Stdout, b" four"));
     let live = segments.read_live(fence, 0, 1 << 20).unwrap().unwrap();
@@ -332,6 +352,7 @@ fn an_attempt_resumes_where_its_daemon_died() {
             .sum::<u64>(),
         3
     );
+
     let location = segments.finish(fence, 0, false).location.unwrap();
     segments.flush_sealed();
     assert_eq!(
@@ -353,6 +374,7 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
         segments.append(Fence(fence), text(LogStream::Stdout, bytes));
         segments.flush();
     };
+
     write_line(1, b"secret");
     write_line(2, b"other");
     let ended = [1, 2].map(|fence| segments.finish(Fence(fence), 0, false).location.unwrap());
@@ -372,9 +394,11 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
         [1],
         "an attempt writes there"
     );
+
     segments.finish(Fence(3), 0, false);
     segments.remove_before(later).unwrap();
     assert!(segments_in(directory.path()).unwrap().is_empty());
+
     write_line(4, b"new");
     assert_eq!(
         segments_in(directory.path()).unwrap(),
@@ -392,6 +416,7 @@ fn metrics_are_not_output() {
     segments.start(fence);
     segments.append_at(fence, 0, text(LogStream::Stdout, b"one li"));
     assert_eq!(segments.locate_metrics(fence), None);
+
     segments.append_metrics(fence, 0, &metrics);
     segments.append_at(fence, 6, text(LogStream::Stdout, b"ne\n"));
     segments.append_metrics(fence, metrics.len() as u64, &metrics);
@@ -400,6 +425,7 @@ fn metrics_are_not_output() {
         (collect(&live.texts), live.next),
         ([b"line\n".to_vec(), Vec::new()], 9)
     );
+
     let finished = segments.finish(fence, 0, true);
     assert_eq!(finished.last_lines, "one line");
     assert_eq!(segments.locate_metrics(fence), finished.location);

@@ -59,6 +59,7 @@ impl MountedFiles {
                         "it has more than {ENTRIES_MAX} files"
                     )));
                 }
+
                 let entry = entry?;
                 let (state, Some(metadata)) = hashes.state(entry.path())? else {
                     continue;
@@ -69,6 +70,7 @@ impl MountedFiles {
                 let path = TracedPath::within(project, entry.path());
                 files.insert(path, ScannedFile { state, mode, stamp });
             }
+
             let hidden = hidden
                 .iter()
                 .map(|path| (TracedPath::within(project, path), path.is_dir()));
@@ -100,6 +102,7 @@ impl MountedFiles {
                     mode,
                 });
             }
+
             if old != new && state == FileState::Special {
                 observed.doubts.push(Doubt::UnrestorableWrite(path.clone()));
             }
@@ -115,6 +118,7 @@ impl MountedFiles {
                 }
                 .push(name);
             }
+
             if is_directory {
                 listings.entry(path.clone()).or_default().may_be_absent = is_output;
             }
@@ -129,6 +133,7 @@ impl MountedFiles {
                 });
             }
         }
+
         for (parent, name) in self
             .hidden
             .iter()
@@ -136,6 +141,7 @@ impl MountedFiles {
         {
             listings.entry(parent).or_default().ignored.push(name);
         }
+
         for (path, mut listing) in listings {
             listing.names.sort_unstable();
             listing.ignored.sort_unstable();

@@ -107,6 +107,7 @@ impl<'a> SecretFiles<'a> {
         } else {
             Path::new("/")
         };
+
         let relative = path.as_path().strip_prefix("/").unwrap_or(path.as_path());
         let location = root.join(relative);
         let has_secret = |masks: &Masks| {
@@ -114,6 +115,7 @@ impl<'a> SecretFiles<'a> {
                 .and_then(|file| masks.occur_in(file))
                 .unwrap_or(true)
         };
+
         self.sources
             .iter()
             .any(|source| location.starts_with(source))
@@ -167,6 +169,7 @@ impl Trial<'_> {
         if files.is_empty() {
             return Ok(None);
         }
+
         let published = self.contents_of(outputs)?;
         files.retain(|file| match published.get(&file.hash) {
             // Unavailable after `store_copy: false`.
@@ -202,6 +205,7 @@ impl Trial<'_> {
                 }
                 _ => continue,
             };
+
             let recorded = self
                 .snapshot()
                 .get(path.as_path())
@@ -216,6 +220,7 @@ impl Trial<'_> {
             }
             files.extend(self.unchanged_since_submission(path, hash));
         }
+
         files.dedup_by_key(|file| file.path);
         if files.is_empty() {
             return Ok(None);
@@ -272,6 +277,7 @@ impl Trial<'_> {
                 .cloned()
                 .or_else(|| lock(&self.run.stored).get(&file.hash).cloned())
         };
+
         let known: Vec<FileContent> = files.iter().filter_map(known).collect();
         let stored = writer.put_traced(self.project, files, &known, disposable)?;
         if self.is_in_place() {
@@ -295,6 +301,7 @@ impl Trial<'_> {
                 }),
             }
         }
+
         for root in trees {
             let tree = Tree::load_root(self.workspaces, root)?;
             files.extend(tree.files().map(|(_, content)| content.clone()));

@@ -79,6 +79,7 @@ impl CacheForecaster {
         {
             return Ok(Vec::new());
         }
+
         let current = Trial::new(workspaces, start, root)?.fixed_key()?;
         // The engine sets this variable from the outcomes of earlier steps.
         let failures = KeyPart::Variable("DAGMAR_FAILURES".to_owned());
@@ -98,6 +99,7 @@ impl CacheForecaster {
         {
             return Ok(CachePrediction::Miss(Vec::new()));
         }
+
         let root = &workspaces.root;
         let task = &start.task;
         if secrets_in_key(task).next().is_some() {
@@ -112,17 +114,20 @@ impl CacheForecaster {
                 workspaces, code,
             )?)),
         };
+
         let mut artifacts = Vec::new();
         if !task.catalog.get.is_empty() {
             let available = start.scope.artifacts();
             artifacts = select_artifacts(workspaces, &task.catalog, &available, &|_| true)?;
         }
+
         let directory = trial.traced_directory();
         if !project.is_copy {
             for tree in artifacts.drain(..) {
                 project.unpack(&tree, directory.as_path());
             }
         }
+
         let mut files = Cow::Borrowed(&*project);
         for tree in artifacts.iter() {
             files.to_mut().unpack(tree, directory.as_path());
@@ -137,6 +142,7 @@ impl CacheForecaster {
             }
             Lookup::Miss(miss) => return Ok(CachePrediction::Miss(miss.reasons)),
         };
+
         let store = workspaces.store()?;
         if !trial
             .blobs_of(&hit)?
@@ -147,6 +153,7 @@ impl CacheForecaster {
                 "a file of the result was removed".to_owned(),
             ]));
         }
+
         if !project.is_copy {
             project.apply(&hit.trace.writes);
         }

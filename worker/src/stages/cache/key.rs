@@ -170,6 +170,7 @@ impl<'a> Trial<'a> {
         if let Some(known) = known.filter(|it| Arc::ptr_eq(&it.task, &self.start.task)) {
             return Ok(known);
         }
+
         let key = Arc::new(self.compute_fixed_key()?);
         *lock(&self.step.fixed_key) = Some(Fresh::new(key.clone(), now));
         Ok(key)
@@ -182,12 +183,14 @@ impl<'a> Trial<'a> {
             salt,
             ..
         } = self;
+
         // As the executor names it, since the identity of an environment can have its path.
         let project = if self.is_in_place() {
             &workspaces.root
         } else {
             self.project
         };
+
         let task = &start.task;
         let environment = workspaces
             .environment
@@ -210,6 +213,7 @@ impl<'a> Trial<'a> {
                 Digest::of(name.as_os_str().as_bytes()),
             );
         }
+
         let secret_cache = workspaces.secret_caches.for_trial(start);
         let found = secrets::look_up(
             task,
@@ -232,6 +236,7 @@ impl<'a> Trial<'a> {
             let given = inherited.filter(|it| !declared.contains(it.0) && !is_ignored(task, it.0));
             parts.extend(given.map(|(name, hash)| (KeyPart::Variable(name.clone()), *hash)));
         }
+
         if let Some(preceding) = &start.preceding_steps {
             let hash = digest_of(&json!([&*preceding.state, &*preceding.failures]));
             parts.insert(
@@ -285,6 +290,7 @@ impl<'a> Trial<'a> {
                 .iter()
                 .any(|it| ParameterFile::of(it) == file)
         };
+
         let is_container = task.environment.container.is_some();
         let sees_all = gets_variables(task)
             || is_container
@@ -371,6 +377,7 @@ impl<'a> Trial<'a> {
             };
             parts.insert(part.clone(), hash);
         }
+
         Ok(StepKey {
             parts,
             salt: self.salt.id(),
@@ -394,6 +401,7 @@ impl<'a> Trial<'a> {
         {
             return Ok(*hash);
         }
+
         // A function converts the same value only if it was written as text.
         let is_from_python = matches!(
             &self.start.task.function,
@@ -421,6 +429,7 @@ impl<'a> Trial<'a> {
         if name.contains('@') {
             return Some(name.clone());
         }
+
         let key = OutputKind::CodeIdentity.key(code_identity::IMAGE);
         let used = outputs
             .iter()
@@ -462,6 +471,7 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
             parts.insert(definition_part(name), digest_of(&json));
         }
     };
+
     match &task.function {
         Function::Noop => {}
         Function::Process(TaskCommand::Argv(argv)) => add("command", json!(["argv", argv])),
@@ -509,6 +519,7 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
             add("interpreter", json!(interpreter));
         }
     }
+
     add(
         "convert_values",
         json!(task.conversion().and_then(ValueConversion::to_key)),
@@ -520,6 +531,7 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
             add(&format!("env.{name}"), json!(value));
         }
     }
+
     add("working_dir", json!(environment.working_dir));
     add(
         "executor",
@@ -543,6 +555,7 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
             catalog.is_hash_only
         ]),
     );
+
     // Otherwise a result for any value of a variable would pass for one without the variable.
     let ignored = task.cache.as_ref().map(|policy| &policy.ignored_variables);
     add(

@@ -31,6 +31,7 @@ pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
         if text.stream == LogStream::Metrics || output_bytes < PART_BYTES_MAX {
             return body.push(text);
         }
+
         tail_bytes += text.bytes.len();
         tail.push_back(text.to_vec());
         while tail_bytes > PART_BYTES_MAX
@@ -56,6 +57,7 @@ pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
             bytes: &bytes,
         });
     }
+
     let mut blob = Vec::new();
     body.seal_into(&mut blob);
     Ok(blob)

@@ -109,6 +109,7 @@ impl Trial<'_> {
         } else {
             None
         };
+
         let found = match own {
             Some(hit) => Lookup::Hit(Box::new(hit)),
             None if *reuse == Reuse::Nothing || task.cache.is_none() => {
@@ -120,6 +121,7 @@ impl Trial<'_> {
             }
             None => self.look_up(&fixed, &view)?,
         };
+
         let mut miss = match found {
             Lookup::Miss(miss) => miss,
             Lookup::Hit(hit) => {
@@ -135,6 +137,7 @@ impl Trial<'_> {
                 })
             }
         };
+
         miss.fixed_key = Some(fixed.digest);
         let environment = &task.environment;
         if task.cache.is_some() && environment.container.is_some() && environment.executor.is_none()
@@ -158,6 +161,7 @@ impl Trial<'_> {
         let Some(trace) = self.load(result)?.filter(|trace| trace.doubts.is_empty()) else {
             return Ok(None);
         };
+
         let key = self.key_like(fixed, &trace)?;
         if trace.key.differences(&key).any(|part| !part.is_salted()) {
             return Ok(None);
@@ -187,6 +191,7 @@ impl Trial<'_> {
                 KeyPart::Value(_) | KeyPart::ValueNames | KeyPart::Artifacts(_) | KeyPart::Image
             )
         };
+
         let selector = Selector(
             trace
                 .key
@@ -243,6 +248,7 @@ impl Trial<'_> {
                 }
             }
         }
+
         // The last result is what the user has in mind, even if an older one has the same key.
         let explained = self
             .compare_with_latest(fixed, view, closest.is_some())?
@@ -311,6 +317,7 @@ impl Trial<'_> {
         if has_candidate && any_item != path {
             return Ok(None);
         }
+
         let mut latest = self.latest(path)?;
         if latest.is_none() && any_item != path {
             latest = self.latest(&any_item)?;
@@ -318,6 +325,7 @@ impl Trial<'_> {
         let Some((result, trace)) = latest else {
             return Ok(None);
         };
+
         let key = self.key_like(fixed, &trace)?;
         // A parameter that is new or gone is named itself.
         let parts = trace
@@ -333,6 +341,7 @@ impl Trial<'_> {
         if reasons.is_empty() && has_candidate {
             return Ok(None);
         }
+
         if reasons.is_empty() {
             let cause = not_cacheable(&self.start.task, &trace).map(|it| format!(": {it}"));
             reasons.push(format!(
@@ -355,11 +364,13 @@ impl Trial<'_> {
         if let Some(reason) = not_cacheable(task, trace) {
             return Err(vec![reason]);
         }
+
         if let Some(ttl) = task.cache.as_ref().and_then(|policy| policy.ttl)
             && clock::wall().since(result.started_at) > ttl
         {
             return Err(vec!["the result is older than the step's `ttl`".to_owned()]);
         }
+
         let mut types = self.output_types(outputs_of(trace));
         if let Some((part, _)) = types.find(|(it, hash)| trace.key.parts.get(it) != hash.as_ref()) {
             return Err(vec![format!("{part} changed")]);
@@ -417,6 +428,7 @@ impl Trial<'_> {
                 .is_some_and(|it| it == *own || is_own(it)),
             _ => false,
         };
+
         let inputs = trace.inputs.iter().filter(|input| !is_old_output(input));
         let mut comparison = Comparison::with_code(inputs, &trace.code, view, Some(&self.salt));
         let mut shared = Arc::default();
@@ -427,6 +439,7 @@ impl Trial<'_> {
             comparison.merge(verdict.1);
             shared = verdict.0;
         }
+
         let added = self.added_matches(view, &[&trace.inputs, &shared.0], &trace.writes);
         comparison.merge(Comparison {
             changes: added.take(REASONS_MAX).collect(),
@@ -435,6 +448,7 @@ impl Trial<'_> {
         if comparison.is_unchanged() {
             return Ok(());
         }
+
         let unknown = comparison
             .unknown
             .iter()
@@ -464,10 +478,12 @@ impl Trial<'_> {
                 Arc::new(inputs)
             }
         };
+
         let comparison = Comparison::of(&inputs.0, view, Some(&self.salt));
         if verdicts.len() >= VERDICTS_MAX {
             verdicts.clear();
         }
+
         // Another workspace has other files.
         if self.is_in_place() || !inputs.0.iter().any(|input| input.path.is_in_project()) {
             verdicts.insert(blob, Fresh::new((inputs.clone(), comparison.clone()), now));
@@ -521,6 +537,7 @@ impl Trial<'_> {
         if is_shared {
             workspaces.cache.memos.note_host_change();
         }
+
         applied?;
         if self.is_in_place() {
             lock(&self.run.written).extend(trace.writes.into_iter().map(|write| write.path));
@@ -534,6 +551,7 @@ impl Trial<'_> {
                 .outputs
                 .retain(|output| !OutputKind::UnstoredFiles.matches(&output.key));
         }
+
         insert_output(&mut outcome, Trace::output(result.trace));
         insert_output(
             &mut outcome,
@@ -613,9 +631,11 @@ impl HeldContents<'_> {
         let Ok(store) = workspaces.store() else {
             return false;
         };
+
         let is_intact = |content: Option<&FileContent>| {
             content.is_some_and(|it| it.hash == hash && ContentReader::new(store).read(it).is_ok())
         };
+
         // The last search reads every listing in the catalog.
         let packed = || {
             run.packed

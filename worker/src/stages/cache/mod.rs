@@ -112,6 +112,7 @@ impl Workspaces {
                 .and_then(|it| it.shared_python.clone());
             return std::iter::once(own).chain(python).collect();
         }
+
         // A daemon's directory also holds the home of the task user.
         STEP_DIRS.map(|name| own.join(name)).into()
     }

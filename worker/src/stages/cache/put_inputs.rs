@@ -75,6 +75,7 @@ impl Trial<'_> {
             // A module may have come from the snapshot instead of the disk.
             same.any(|input| !matches!(input.observed, Observation::Module(_)))
         };
+
         let is_known = |path: &TracedPath| {
             written(path).is_some() || inputs.iter().any(|it| is_input(it, path))
         };
@@ -91,6 +92,7 @@ impl Trial<'_> {
                         .collect::<PathBuf>(),
                 )
             };
+
             let base = traced(Path::new(pattern.base()));
             if matches!(written(&base), Some(FileState::File { .. })) {
                 continue;
@@ -116,6 +118,7 @@ impl Trial<'_> {
                 }
             }
         }
+
         unknown.retain(|path| !is_known(path));
         unknown.sort_unstable();
         unknown.dedup();

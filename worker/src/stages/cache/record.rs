@@ -115,6 +115,7 @@ impl Workspaces {
         if ended.task.cache.is_none() || outcome.status != TrialStatus::Succeeded {
             return;
         }
+
         let display = |text: &String| -> String {
             let masked = ended.masks.as_ref().map(|masks| masks.mask_str(text));
             masked
@@ -124,12 +125,14 @@ impl Workspaces {
                 .take(REASON_CHARS_MAX)
                 .collect()
         };
+
         let Miss { since, reasons, .. } = miss.unwrap_or_default();
         let status = |count: usize| CacheStatus::Miss {
             since: since.as_ref().map(CachedResult::reference),
             reasons: reasons.iter().take(count).map(display).collect(),
             not_stored: not_stored.as_ref().map(display),
         };
+
         // The outputs of the step may leave little room.
         let mut counts = (0..=reasons.len()).rev();
         counts.any(|count| insert_output(outcome, status(count).to_output()));
@@ -158,6 +161,7 @@ impl Trial<'_> {
                 // The step sees other versions of them than this process.
                 private.extend(ACCOUNT_FILES.map(|file| canonical(Path::new(file))));
             }
+
             // A fresh directory is nested, and has the inputs from outside the project around it.
             let is_top = |dir: &&Path| private.iter().any(|own| dir.parent() == Some(own));
             let fresh_directory = self
@@ -179,6 +183,7 @@ impl Trial<'_> {
             let hashes = workspaces.file_hashes();
             run_as::impersonate(|| dagmar_tracer::observe(&report, &layout, hashes))
         };
+
         let requested = outcome.outputs.iter();
         let requested = requested.filter_map(|it| OutputKind::FileRequest.name_in(&it.key));
         let patterns = task.catalog.put.iter().map(String::as_str).chain(requested);
@@ -278,6 +283,7 @@ impl Recorder<'_> {
         if !shared.0.is_empty() {
             trace.shared_inputs = Some(put_bytes(&mut writer, shared.to_bytes())?);
         }
+
         // A cluster never restores files.
         let is_restorable = is_cacheable && workspaces.remote.is_none();
         match trial.store_writes(&mut writer, &trace.writes, &outcome.outputs, is_restorable) {
@@ -286,6 +292,7 @@ impl Recorder<'_> {
                 not_stored.get_or_insert(error_text("cannot store the step's files", &error));
             }
         }
+
         match trial.store_inputs(&mut writer, &trace.inputs, &secret_files) {
             Ok(root) => trace.input_files = root,
             Err(error) => warn!(
@@ -293,6 +300,7 @@ impl Recorder<'_> {
                 error_text("cannot store the inputs of a step", &error)
             ),
         }
+
         if has_succeeded {
             let logs = workspaces.logs().zip(outcome.log.as_ref());
             let log = logs
@@ -306,6 +314,7 @@ impl Recorder<'_> {
                 log,
             });
         }
+
         let blob = put_bytes(&mut writer, trace.to_bytes())?;
         workspaces.upload(&writer.commit()?, self.is_awaited)?;
         insert_output(outcome, Trace::output(blob));
@@ -329,12 +338,14 @@ impl Recorder<'_> {
             selectors: Vec::new(),
         };
         let mut entries = vec![(trial.history_entry(&name.path), entry.clone())];
+
         // The entry for all items says which inputs they share.
         let any_item = wildcard_path(&name.path);
         let previous = lock(&trial.step.shared_inputs).replace(shared.clone());
         if any_item != *name.path && previous.is_none_or(|previous| previous != shared) {
             entries.push((trial.history_entry(&any_item), entry.clone()));
         }
+
         if is_cacheable && not_stored.is_none() {
             entries.push((results_entry, entry));
             if !trial.selectors(&fixed)?.contains(&selector) {
@@ -345,10 +356,12 @@ impl Recorder<'_> {
                 entries.push((fixed.selectors_entry, entry));
             }
         }
+
         let added = match &workspaces.remote {
             Some(remote) => remote.add_cache_entries(outcome.fence, entries),
             None => ResultCache::next_to(&workspaces.blobs).add(entries),
         };
+
         // The next item must see a new selector.
         *lock(&trial.step.selectors) = None;
         Ok(not_stored.or(added
@@ -381,6 +394,7 @@ impl Recorder<'_> {
         for Write { path, state, .. } in &mut trace.writes {
             files.protect(path, state, true);
         }
+
         for input in trace
             .inputs
             .iter_mut()
@@ -390,6 +404,7 @@ impl Recorder<'_> {
                 files.protect(&input.path, state, false);
             }
         }
+
         for Input { path, observed } in &mut trace.inputs {
             if matches!(observed, Observation::AbsentOrOwn(_))
                 && let Ok(index) = trace.writes.binary_search_by(|write| write.path.cmp(path))
@@ -413,6 +428,7 @@ impl Recorder<'_> {
             (trace.inputs, trace.writes) = Default::default();
             trace.doubts = not_traced("the name of a file that it wrote has a secret").doubts;
         }
+
         // Many programs test whether a key is given as text or as the name of a file.
         let exists = |path: &&Path| {
             run_as::impersonate(|| self.trial.project.join(path).symlink_metadata().is_ok())
@@ -457,6 +473,7 @@ impl Recorder<'_> {
                 .filter_map(|directory| directory.to_str());
             names.any(|name| value.raw_json().contains(name))
         };
+
         let reader = workspaces.value_reader(self.trial.start);
         for OutputValue { key, value, .. } in outputs {
             let Some(name) = OutputKind::Parameter.name_in(key) else {
@@ -498,6 +515,7 @@ impl Recorder<'_> {
             !input.path.is_in_project()
                 || is_in_place && (is_absent || installations.contains(&input.path))
         };
+
         let shareable = inputs.extract_if(.., is_shareable).collect();
         let (shared, own) = share(shareable, last);
         inputs.extend(own);

@@ -130,11 +130,13 @@ fn the_results_of_a_call_are_matched_by_position() {
             task.returns = names.map(Return::named).into();
         })
     };
+
     let is_same = |conversion| {
         let [a, b] = [["a", "b"], ["z", "a"]]
             .map(|names| key(&workspaces, &start(conversion, names), &Observed::default()));
         a == b
     };
+
     assert_eq!(
         [ValueConversion::None, ValueConversion::Text].map(is_same),
         [true, false]
@@ -147,6 +149,7 @@ fn the_results_of_a_call_are_matched_by_position() {
             source: OutputSource::File,
         }))
     };
+
     let stored = outputs([("a", "first"), ("b", "second")]);
     let returns = vec!["a".into(), "b".into()];
     let trace = Trace {
@@ -218,12 +221,14 @@ fn a_function_is_keyed_on_the_values_that_it_asks_for() {
         });
         differences(&a, &b)
     };
+
     let asks_for = |name: &str| Observed {
         values: [name.to_owned()].into(),
         ..Default::default()
     };
     assert_eq!(changes(&asks_for("x")), [""; 0]);
     assert_eq!(changes(&asks_for("z")), ["parameter z"]);
+
     let private_reads = vec!["/worker/tasks/7/parameters/1.json".into()];
     let all = changes(&Observed {
         private_reads,
@@ -258,6 +263,7 @@ fn an_item_is_keyed_on_its_list_only_if_it_reads_it() {
         });
         differences(&a, &b)
     };
+
     assert_eq!(changes(&Observed::default()), [""; 0]);
     let private_reads = vec!["/worker/tasks/7/parameters/1.lists.json".into()];
     assert_eq!(
@@ -279,6 +285,7 @@ fn shared_inputs_shrink_to_what_attempts_have_in_common() {
         };
         names.chars().map(input).collect()
     };
+
     let last = SharedInputs(inputs("abcx"));
     assert_eq!(
         share(inputs("abcy"), &last),
@@ -314,6 +321,7 @@ fn a_container_depends_on_all_files_except_those_that_it_created() {
             ..Trace::default()
         }
     };
+
     let changes = |trace: &Trace| {
         let comparison =
             dagmar_storage::trace::Comparison::of(&trace.inputs, &StepView::of(&trial, None), None);
@@ -323,17 +331,21 @@ fn a_container_depends_on_all_files_except_those_that_it_created() {
             .map(ToString::to_string)
             .collect::<Vec<_>>()
     };
+
     write("in", "1");
     let first = run(("out", "1"), None);
     assert_eq!((first.writes.len(), changes(&first)), (1, Vec::new()));
+
     write("in", "22");
     write("new", "");
     assert_eq!(changes(&first), ["new was added", "in changed"]);
+
     let second = run(("out", "22"), Some(&first));
     assert_eq!(
         (&second.doubts[..], changes(&second)),
         (&[][..], Vec::new())
     );
+
     let third = run(("in", "333"), Some(&second));
     assert_eq!(third.doubts, [Doubt::ModifiedInput(TracedPath::new("in"))]);
 }
@@ -348,6 +360,7 @@ fn a_dry_run_sees_the_writes_of_predicted_hits() {
     for name in ["d/kept", "d/old"].iter() {
         fs::write(dir.path().join(name), "").unwrap();
     }
+
     let file = FileState::File {
         hash: Digest::of(b"x"),
         size: 1,
@@ -358,6 +371,7 @@ fn a_dry_run_sees_the_writes_of_predicted_hits() {
         state,
         mode: 0o644,
     };
+
     let mut predicted = PredictedFiles::default();
     predicted.apply(&[
         write("d/new/x", file.clone()),
@@ -401,6 +415,7 @@ fn a_long_log_is_replayed_without_its_middle() {
         replayed.extend_from_slice(text.bytes);
         omitted += text.omitted_bytes as usize;
     };
+
     log_segments::read(dir.path(), Fence(2), &range, &mut visit).unwrap();
     assert!(replayed.starts_with(b"first") && replayed.ends_with(b"last") && omitted > 0);
     assert_eq!(replayed.len() + omitted, text.len());

@@ -59,6 +59,7 @@ impl FileView for StepView<'_> {
         } else {
             Vec::new()
         };
+
         names.retain(|name| !predicted.states.contains_key(&path.join(name)));
         for (child, state) in predicted.below(path) {
             if child.as_path().parent() == Some(path.as_path()) && *state != FileState::Absent {

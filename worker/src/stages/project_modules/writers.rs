@@ -214,11 +214,13 @@ mod tests {
             writers.begin(Fence(attempt), "make".into(), began);
             writers.end(Fence(attempt), Some(Digest::default()), began + 5);
         }
+
         assert_eq!(
             (writers.traced.len(), writers.untraced["make"].len()),
             (TRACED_MAX, PERIODS_MAX)
         );
         assert!(is_suspected(&writers, 3, count, "use"));
+
         let last_merged = (2 * PERIODS_MAX as Nanos - 1) * 10;
         assert!(is_suspected(&writers, last_merged, count, "use"));
         assert!(!is_suspected(&writers, last_merged - 1, count, "use"));

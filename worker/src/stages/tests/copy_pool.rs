@@ -36,6 +36,7 @@ fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
         code_snapshot: Some(project(&remote)),
         ..testing::start(1, "true")
     };
+
     // No thread is started, so no copy is made ahead.
     let mut stages = Stages::isolated(
         directory.path(),
@@ -71,6 +72,7 @@ fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
     ));
     run_job(workspaces, job_queue.recv().unwrap());
     assert!(!path.exists());
+
     for pooled in workspaces.list() {
         assert_eq!(fs::read(pooled.join("a/b.csv")).unwrap(), TEXT);
         assert!(!pooled.join("a/secret").exists());
@@ -107,11 +109,13 @@ fn an_idle_pool_shrinks_to_two_copies() {
     for copy in copies {
         workspaces.recycle(copy.unwrap());
     }
+
     workspaces.remove_surplus(started_at);
     assert_eq!(workspaces.list().len(), 4);
     while let Some(due) = workspaces.copy_pool.next_expiry() {
         workspaces.remove_surplus(due);
     }
+
     assert_eq!(workspaces.list().len(), 2);
     workspaces.purge(&[], true).unwrap();
     assert_eq!(workspaces.list().len(), 0);

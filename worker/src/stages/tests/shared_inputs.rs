@@ -19,6 +19,7 @@ fn directory(fixture: &Fixture, files: usize) -> DataRef {
     for index in 0..files {
         fs::write(root.join(format!("raw/{index}")), TEXT).unwrap();
     }
+
     let matches = dagmar_storage::tree::Walk::new(&root.join("raw")).map(|found| {
         found.map(|(path, found)| Match {
             path: Path::new("raw").join(path),
@@ -285,6 +286,7 @@ fn the_step_of_a_plugin_finds_its_data_without_the_socket() {
     let listing = fs::read(scratch.join(".dagmar/provided.json")).unwrap();
     let replies: Vec<serde_json::Value> = serde_json::from_slice(&listing).unwrap();
     assert_eq!(replies.len(), references.len());
+
     for (reply, reference) in replies.iter().zip(references) {
         assert_eq!(DataRef::from_json(&reply["reference"]), Some(reference));
         let path: Vec<u8> = serde_json::from_value(reply["path"].clone()).unwrap();

@@ -17,6 +17,7 @@ fn drain_requests(batch: &mut RequestBatch, mut visit: impl FnMut(Request<'_>)) 
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
     let bytes = batch.bytes().to_vec();
     batch.clear();
+
     // A socket holds less than a large environment, so it is read while it is written.
     let write = move || std::io::Write::write_all(&mut &ours, &bytes).unwrap();
     let writer = std::thread::spawn(write);
@@ -61,6 +62,7 @@ fn a_scope_is_sent_once_and_its_file_outlives_its_trials() {
         &mut batch,
     );
     assert_eq!(drain_kinds(&mut batch), ["environment 1"]);
+
     let shared = scope("x", 1);
     let mut prepared_trials = Vec::new();
     for fence in 1..=3 {
@@ -72,10 +74,12 @@ fn a_scope_is_sent_once_and_its_file_outlives_its_trials() {
                 .unwrap(),
         );
     }
+
     assert_eq!(drain_kinds(&mut batch), ["environment 2"]);
     let dir = directory.path().join("7/parameters");
     let files = || fs::read_dir(&dir).unwrap().count();
     assert_eq!(files(), 1);
+
     let idle = IDLE_MAX;
     for value in 0..idle as i64 {
         let mut trial = start(10 + value as u64, "true");
@@ -85,6 +89,7 @@ fn a_scope_is_sent_once_and_its_file_outlives_its_trials() {
             .unwrap();
         environments.release(prepared.key, &mut batch);
     }
+
     assert_eq!(files(), 1, "only unused environments are removed");
     let kinds = drain_kinds(&mut batch);
     assert_eq!(
@@ -94,6 +99,7 @@ fn a_scope_is_sent_once_and_its_file_outlives_its_trials() {
             .count(),
         idle
     );
+
     for prepared in prepared_trials {
         environments.release(prepared.key, &mut batch);
     }
@@ -124,6 +130,7 @@ fn a_parameters_file_that_a_step_replaced_is_rewritten() {
         files.sort();
         files
     };
+
     let first = prepare(1);
     assert_eq!(prepare(2), first, "the steps share their file");
     fs::remove_file(&first[0]).unwrap();
@@ -174,6 +181,7 @@ fn map_items_share_an_environment_and_get_the_list_only_as_a_file() {
             .prepare(&in_map(fence, &map, ("a", "b")), false, &[], &mut batch)
             .unwrap();
     }
+
     // An item that redefines a parameter of its map stands alone.
     environments
         .prepare(&in_map(3, &map, ("tone", "high")), false, &[], &mut batch)
@@ -186,6 +194,7 @@ fn map_items_share_an_environment_and_get_the_list_only_as_a_file() {
         else {
             panic!("{request:?}")
         };
+
         let shown = |name| {
             entries
                 .value_of(name)
@@ -203,6 +212,7 @@ fn map_items_share_an_environment_and_get_the_list_only_as_a_file() {
             "over Some(1): Some(\"high\") Some(\"\\\"n3\\\"\") None",
         ]
     );
+
     let read =
         |name: &str| fs::read_to_string(directory.path().join("7/parameters").join(name)).unwrap();
     assert_eq!(read("1.lists.json"), "{\"names\": [\"n1\", \"n2\"]}\n");
@@ -227,6 +237,7 @@ fn a_step_with_more_parameters_extends_the_latest_environment() {
             base: None,
         }
     };
+
     let trial = with(&Scope::default(), "b", "1", 0);
     let two = with(
         &with(&trial, "a", "2", 1),
@@ -234,6 +245,7 @@ fn a_step_with_more_parameters_extends_the_latest_environment() {
         "3",
         1,
     );
+
     // One parameter has another value, and one is missing.
     let other = with(&two, "b", "4", 2);
     let large = with(&two, "c", &"x".repeat(90 << 10), 1);
@@ -254,6 +266,7 @@ fn a_step_with_more_parameters_extends_the_latest_environment() {
             else {
                 panic!()
             };
+
             let names = ["a", "b", "c", "d", "e"].into_iter();
             let names = names.filter(|name| entries.value_of(name).is_some());
             sent.push(format!(
@@ -263,6 +276,7 @@ fn a_step_with_more_parameters_extends_the_latest_environment() {
             ));
         });
     }
+
     let expected = [
         "1 over 1: b",
         "2 over 2: a",
@@ -274,6 +288,7 @@ fn a_step_with_more_parameters_extends_the_latest_environment() {
         sent, expected,
         "a full environment is made of all parameters"
     );
+
     let read = |name: &str| fs::read_to_string(directory.path().join("7/parameters").join(name));
     assert_eq!(read("2.json").unwrap(), "{\"a\": \"2\", \"b\": \"1\"}\n");
     assert!(read("6.json").unwrap().contains("\"e\": \"xx"));
@@ -295,6 +310,7 @@ fn the_environment_of_a_map_outlives_its_items() {
             .unwrap();
         environments.release(prepared.key, &mut batch);
     }
+
     let kinds = drain_kinds(&mut batch);
     assert!(
         !kinds.contains(&"forget 2".to_owned()),
@@ -331,6 +347,7 @@ fn each_trial_has_its_own_names_and_output_file() {
     ] {
         assert_eq!(value(name).as_deref(), Some(expected), "{name}");
     }
+
     let output = directory.path().join("7/outputs/12");
     assert_eq!(prepared.output, output);
     assert!(output.parent().unwrap().is_dir() && !output.exists());
@@ -389,6 +406,7 @@ fn reserved_variables_are_never_inherited() {
             .iter()
             .filter(|trial| trial.starts_with(&prefix))
             .collect();
+
         // Only some kinds of steps get these.
         let others = [
             "DAGMAR_AHEAD",
@@ -402,6 +420,7 @@ fn reserved_variables_are_never_inherited() {
             "DAGMAR_EDITABLE_ROOT",
             "DAGMAR_SCHEDULED_TIME",
         ];
+
         // These are added with the attempt's scratch directory.
         let of_attempt = [
             "DAGMAR_SCRATCH",
@@ -416,6 +435,7 @@ fn reserved_variables_are_never_inherited() {
             "{matching:?}"
         );
     }
+
     for entry in [
         "MAGNUS_MAP_VARIABLE={\"x\": 5}",
         "RUNNABLE_RUN_TAG=nightly",
@@ -483,6 +503,7 @@ fn the_python_path_of_a_traced_step_replaces_the_inherited_one() {
         .prepare(&trial, false, &[], &mut batch)
         .unwrap();
     assert!(prepared.additions.view().value_of("PYTHONPATH").is_none());
+
     let mut last = None;
     drain_requests(&mut batch, |request| {
         if let Request::DefineEnvironment { entries, .. } = request {

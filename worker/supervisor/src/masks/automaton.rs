@@ -87,6 +87,7 @@ impl Automaton {
             } else {
                 self.next(fallback, label)
             };
+
             self.nodes.push(Node {
                 fallback,
                 ..Node::default()

@@ -114,11 +114,13 @@ fn forms_of_text(text: &[u8]) -> Vec<Vec<u8>> {
             .iter()
             .filter_map(|width| wrap(&encoded, *width)),
     );
+
     // A secret is often in base64 itself.
     for form in base64.chain([text.to_vec()]) {
         forms.push(form.iter().map(|byte| to_url_safe(*byte)).collect());
         forms.push(form);
     }
+
     // Plain letters and digits are written as they are everywhere.
     if !text
         .iter()
@@ -141,6 +143,7 @@ fn add_escaped(text: &[u8], forms: &mut Vec<Vec<u8>>) {
         forms.push(escape(text, rules, |byte| Some(format!("\\{byte:03o}"))));
         forms.push(escape(text, rules, |byte| Some(format!("\\x{byte:02x}"))));
     }
+
     for extra in JSON_EXTRA {
         let json = escape(text, &[JSON, extra].concat(), |_| None);
         for json in [escape_non_ascii(&json), json] {
@@ -149,6 +152,7 @@ fn add_escaped(text: &[u8], forms: &mut Vec<Vec<u8>>) {
             forms.push(json);
         }
     }
+
     let html = HTML_QUOTES.iter().map(|quotes| [HTML, quotes].concat());
     forms.extend(html.map(|rules| escape(text, &rules, |_| None)));
     for (unreserved, space) in URLS {
@@ -238,6 +242,7 @@ fn base64_at_offset(text: &[u8], offset: usize) -> Option<Vec<u8>> {
             .copied()
             .unwrap_or(0)
     };
+
     // A letter has six bits; those that it shares with other bytes are left out.
     let letters = (offset * 8).div_ceil(6)..bits / 6;
     let letter = |at: usize| {

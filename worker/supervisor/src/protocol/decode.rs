@@ -194,6 +194,7 @@ fn read_output<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
         2 => Stream::Stderr,
         _ => return None,
     };
+
     let at_us = fields.u64()? as i64;
     let omitted = fields.u64()?;
     let position = fields.u64()?;
@@ -217,6 +218,7 @@ fn read_exited(fields: &mut Fields<'_>) -> Option<Exited> {
         (1, signal) => ProcessExit::Signal(signal),
         _ => return None,
     };
+
     let cause = fields.cause()?;
     let duration_us = fields.u64()?;
     let omitted = fields.u64()?;
@@ -244,6 +246,7 @@ fn read_spawn_failed<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
         4 => SpawnStage::Lock,
         _ => return None,
     };
+
     Some(Event::SpawnFailed {
         fence,
         stage,
@@ -280,6 +283,7 @@ fn read_task_list(fields: &mut Fields<'_>) -> Option<Vec<ListedTask>> {
         if !has_started && started != placeholder {
             return None;
         }
+
         tasks.push(ListedTask {
             fence,
             started: has_started.then_some(started),

@@ -40,6 +40,7 @@ impl FrameReader {
         if length > FRAME_BYTES_MAX {
             return Err(MalformedFrame::TooLong { bytes: length });
         }
+
         let start = self.consumed + 4;
         if self.bytes.len() - start < length {
             return Ok(None);

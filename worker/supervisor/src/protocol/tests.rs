@@ -281,6 +281,7 @@ fn errors_name_version_kind_and_length() {
         Request::decode(&[1, 7, 0]),
         Err(MalformedFrame::Fields { kind: 7 })
     );
+
     let mut frames = FrameReader::default();
     frames.extend(&u32::MAX.to_le_bytes());
     assert_eq!(
@@ -307,6 +308,7 @@ fn decoding_arbitrary_bytes_never_panics() {
         batch.push(&event);
         bodies.push(batch.bytes()[4..].to_vec());
     }
+
     let mut seed = 11_u64;
     let mut random = move |bound: usize| {
         seed = seed
@@ -314,6 +316,7 @@ fn decoding_arbitrary_bytes_never_panics() {
             .wrapping_add(1442695040888963407);
         (seed >> 33) as usize % bound
     };
+
     let mut decoded = 0;
     let mut rejected = 0;
     for _ in 0..200_000 {
@@ -327,6 +330,7 @@ fn decoding_arbitrary_bytes_never_panics() {
             *(if read { &mut decoded } else { &mut rejected }) += 1;
         }
     }
+
     assert!(
         decoded > 1_000 && rejected > 1_000,
         "{decoded} read, {rejected} refused"

@@ -73,6 +73,7 @@ fn reports_that_outrun_the_log_close_the_stream() {
         harness.send_message(1, large_outcomes(count));
         harness.apply();
     }
+
     harness.send_message(1, large_outcomes(count));
     assert!(
         !harness
@@ -115,6 +116,7 @@ fn outcomes_from_before_a_restore_are_accepted() {
             harness.state.worker_no(worker).is_none(),
             "the worker is new to this cluster"
         );
+
         harness.send_hello_as(worker, stream, 1, &[(1, LeaseState::Finished)]);
         harness.confirm();
         for _ in (0..3) {
@@ -122,6 +124,7 @@ fn outcomes_from_before_a_restore_are_accepted() {
         }
         harness.actions.clear();
     }
+
     let worker = harness
         .state
         .worker_no(harness.state.scoped_worker_id(WORKER))
@@ -130,6 +133,7 @@ fn outcomes_from_before_a_restore_are_accepted() {
         harness.state.has_lease_in(worker, &Default::default()),
         "it may upload its files"
     );
+
     harness.send_message(3, outcomes(&[1]));
     harness.assert_actions("proposes Outcomes 1");
     harness.apply();

@@ -72,6 +72,7 @@ fn an_older_stream_cannot_make_its_worker_ready_after_a_newer_hello() {
     harness.send_hello(3, 2, &[(2, LeaseState::Running)]);
     harness.confirm();
     harness.actions.clear();
+
     // The last outcome is recorded while the newer incarnation's hello waits to be applied.
     let hello = harness.proposed.pop().expect("the hello");
     harness.send_message(2, outcomes(&[1]));
@@ -106,6 +107,7 @@ fn several_workers_are_independent() {
     harness.advance(2);
     harness.assert_actions("proposes Suspended");
     harness.apply();
+
     // The other worker is unaffected: its heartbeats are acknowledged and its outcomes recorded.
     harness.send_heartbeat(2, &[]);
     harness.send_message(2, outcomes(&[3]));
@@ -182,6 +184,7 @@ fn a_started_trial_is_running_until_its_end_is_in_the_log() {
             .map(|fence| (fence.0, running.started_at(fence)))
             .collect::<Vec<_>>()
     };
+
     assert_eq!(running_trials(&harness), [(1, Some(WallTime(5)))]);
     harness.send_message(1, outcomes(&[1, 2]));
     assert_eq!(
@@ -189,6 +192,7 @@ fn a_started_trial_is_running_until_its_end_is_in_the_log() {
         [(1, Some(WallTime(5)))],
         "its outcome is not applied yet"
     );
+
     harness.apply();
     assert_eq!(running_trials(&harness), []);
 }
@@ -370,6 +374,7 @@ fn lost_after_defaults_to_that_of_the_leader_of_the_last_hello() {
     assert_eq!(seconds(&harness), 300);
     assert!(reconnect(&mut harness, 2, |_| {}));
     assert_eq!(seconds(&harness), 120);
+
     for (stream, requested, expected) in [(3, 900, 900), (4, 1, 60)] {
         let set_lost_after =
             |hello: &mut Hello| hello.lost_after = Some(Span::from_secs(requested));

@@ -15,6 +15,7 @@ impl State {
                 "{namespace} holds {expected:?}"
             );
         }
+
         for (_, run) in self.runs.live() {
             run.check_budgets()
                 .map_err(|violation| format!("run {}: {violation}", run.number))?;
@@ -30,6 +31,7 @@ impl RunRow {
             open_steps +=
                 u64::from(group.open.saturating_sub(1)) * self.steps_of_further_item(group);
         }
+
         holds!(
             self.open_steps == open_steps,
             "it has {open_steps} open steps, not as counted"
@@ -66,6 +68,7 @@ impl RunRow {
                 bytes += footprint::RANGE + record;
             }
         }
+
         for (path, reason) in &self.decision_errors {
             bytes += footprint::ENTRY + (path.len() + reason.len()) as u64;
         }

@@ -33,6 +33,7 @@ impl State {
                 holds!(tickets.insert(ticket), "ticket {ticket} was issued twice");
             }
         }
+
         for (_, run) in self
             .runs
             .live()
@@ -64,6 +65,7 @@ impl State {
             let is_queued = pipeline.queued.contains_key(number);
             let is_both = is_queued && pipeline.active.contains_key(number);
             holds!(!is_both, "run {number} is both queued and active");
+
             // A queued run that was cancelled works on its agenda in order to end.
             let waits =
                 is_queued && run.stop.is_none() || run.quota_status == RunQuotaStatus::Queued;
@@ -72,6 +74,7 @@ impl State {
                 "run {number} and the queue disagree"
             );
         }
+
         let mut partitions = BTreeSet::new();
         for partition in pipeline.active.values().filter_map(|run| run.partition) {
             holds!(

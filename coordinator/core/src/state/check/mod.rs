@@ -51,6 +51,7 @@ impl State {
             self.check_worker(number)
                 .map_err(|violation| format!("worker {number}: {violation}"))?;
         }
+
         let leases = self
             .workers
             .rows
@@ -79,6 +80,7 @@ impl State {
                     .insert(fence);
             }
         }
+
         for (namespace, pools) in self.scheduler.pools.usage.iter() {
             for (pool, usage) in pools {
                 let leases = holders.remove(&(namespace, pool)).unwrap_or_default();
@@ -108,6 +110,7 @@ impl State {
                 );
                 continue;
             };
+
             let indexed_slot = self.runs.by_number.get(&run.number);
             holds!(
                 indexed_slot == Some(&slot),
@@ -139,10 +142,12 @@ impl State {
                     "row {node} waits after its end"
                 );
             }
+
             if run.is_queued {
                 queued.insert(slot);
             }
         }
+
         let run_queue: BTreeSet<u32> = self.run_queue.iter().copied().collect();
         holds!(
             run_queue == queued && run_queue.len() == self.run_queue.len(),
@@ -172,6 +177,7 @@ impl State {
             let Some(run) = self.runs.slots.get(lease.slot) else {
                 return Err(format!("fence {fence} belongs to no run"));
             };
+
             let node = run.nodes.get(lease.node);
             holds!(
                 node.fence == fence.0,
@@ -183,6 +189,7 @@ impl State {
                 NodeStatus::Waiting => !lease.is_live && node.flags.has(NodeFlags::BACKOFF),
                 _ => false,
             };
+
             holds!(
                 is_consistent,
                 "fence {fence}: its node is {:?}",
@@ -190,6 +197,7 @@ impl State {
             );
             *live_by_slot.entry(lease.slot).or_default() += u32::from(lease.is_live);
         }
+
         holds!(
             self.leases.recorded.len() as u64 <= RECORDED_OUTCOMES_MAX,
             "too many outcomes"
@@ -212,6 +220,7 @@ impl State {
                 "fence {fence} is recorded and still open"
             );
         }
+
         for (slot, run) in self.runs.live() {
             let leases = live_by_slot.get(&slot).copied().unwrap_or(0);
             holds!(
@@ -265,6 +274,7 @@ impl State {
             previous = fence;
             fence = lease.next;
         }
+
         holds!(
             worker.last_lease == previous,
             "the tail of its list is wrong"
@@ -329,6 +339,7 @@ impl State {
                 }
             }
         }
+
         for (number, class) in (0..).zip(&self.scheduler.classes) {
             let expected = waiting.remove(&number).unwrap_or_default();
             holds!(

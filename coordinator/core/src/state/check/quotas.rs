@@ -20,6 +20,7 @@ impl State {
             let (used, leases) = held.entry(namespace).or_default();
             *used = used.plus(class.allocation());
             *leases = *leases + 1;
+
             // Quotas and workers may have changed since older leases were granted.
             if lease.granted_at == self.last_applied.0 {
                 let is_served = self
@@ -37,6 +38,7 @@ impl State {
                 holds!(exceeded.is_none(), "fence {fence} exceeds {exceeded:?}");
             }
         }
+
         for (namespace, account) in &self.scheduler.accounts {
             let counted = held.remove(namespace).unwrap_or_default();
             holds!(
@@ -44,6 +46,7 @@ impl State {
                 "{namespace} holds {counted:?}"
             );
         }
+
         holds!(held.is_empty(), "leases are in no account: {held:?}");
         // Only the end of a lease or another round frees what a claim withholds.
         if let Some(claim) = self.scheduler.claims.first() {

@@ -33,6 +33,7 @@ impl RunRow {
             if group != NONE {
                 open[group as usize] += 1;
             }
+
             while group != NONE {
                 nested_counts[group as usize] += frame_counts.counts;
                 group = self
@@ -41,6 +42,7 @@ impl RunRow {
                     .group;
             }
         }
+
         self.check_queues(ready)?;
         holds!(
             self.awaiting_approval.is_subset(&self.deciding),
@@ -51,6 +53,7 @@ impl RunRow {
                 has_pending_work || !self.agenda.is_empty() || !self.deciding.is_empty();
             holds!(can_progress, "the run is live but cannot progress");
         }
+
         self.check_groups(&open)?;
         let ended = self.closed_frame_counts();
         for (number, group) in (0..)
@@ -65,6 +68,7 @@ impl RunRow {
                 group.counts
             );
         }
+
         let root = (0..).zip(self.groups.iter()).filter(|(number, group)| {
             self.frames.get(self.nodes.get(group.node).frame).is_root()
                 && self.is_group_of(group.node, *number)
@@ -72,6 +76,7 @@ impl RunRow {
         for (number, _) in root {
             total += ended[number as usize];
         }
+
         holds!(
             self.counts == total,
             "it counts {:?} and has {total:?}",
@@ -119,6 +124,7 @@ impl RunRow {
                     "{name} in frame {number} started before its edges ended"
                 );
             }
+
             let is_backoff =
                 node.status == NodeStatus::Waiting && node.flags.has(NodeFlags::BACKOFF);
             frame_counts.backoffs += u32::from(is_backoff);
@@ -130,6 +136,7 @@ impl RunRow {
                 }
                 NodeKind::Wait(_) | NodeKind::Stub | NodeKind::Composite(_) => {}
             }
+
             let counts = &mut frame_counts.counts;
             match node.status {
                 NodeStatus::Waiting => counts.waiting += 1,
@@ -163,6 +170,7 @@ impl RunRow {
                 row = node.link;
                 length += 1;
             }
+
             holds!(queue.tail == previous, "the tail of a queue is wrong");
             holds!(
                 queue.len == length,
@@ -171,6 +179,7 @@ impl RunRow {
             );
             queued += length;
         }
+
         holds!(
             queued == ready,
             "{ready} nodes are ready and {queued} are queued"
@@ -197,6 +206,7 @@ impl RunRow {
             } else {
                 0
             };
+
             holds!(
                 group.ended == recorded + dropped,
                 "group {number}: {} frames ended",
@@ -237,6 +247,7 @@ impl RunRow {
                         NodeStatus::Cancelled => sum.cancelled += count,
                         _ => {}
                     }
+
                     if let (NodeKind::Composite(_), false) = (section.kind(no), node.group == NONE)
                     {
                         let inner = sums[node.group as usize];
@@ -244,6 +255,7 @@ impl RunRow {
                     }
                 }
             }
+
             for frame in &group.retried {
                 sum.waiting += self.graph.step_counts[self.body(group, *frame).0 as usize];
             }

@@ -67,6 +67,7 @@ impl Backward<'_, '_> {
         let Some(run) = self.search.load(run)? else {
             return Ok(());
         };
+
         self.values.clear();
         // A composite repeats the outputs of its steps.
         for index in (0..run.steps.len())
@@ -78,6 +79,7 @@ impl Backward<'_, '_> {
             }
             self.step(&run, index)?;
         }
+
         let parameters = self
             .search
             .reader
@@ -85,6 +87,7 @@ impl Backward<'_, '_> {
         let mut found = self.matching(parameters)?;
         found.retain(|data| self.search.is_searched(data.hash()));
         self.note_location(&found);
+
         // An older run may have produced it, so this is not the origin yet.
         if self.origin.is_none() && !found.is_empty() {
             let outputs = found
@@ -107,6 +110,7 @@ impl Backward<'_, '_> {
         if found.is_empty() && values.is_none() {
             return Ok(());
         }
+
         self.note_location(&found);
         let inputs = self.search.reader.inputs(run, index, trace.as_ref())?;
         let read = BTreeSet::from_iter(inputs.data.iter().map(Data::hash));
@@ -121,6 +125,7 @@ impl Backward<'_, '_> {
                     others.push(reference.clone());
                 }
             }
+
             // Equal content under another name counts only across runs, and not for a mere copy.
             let is_distinctive = !is_empty(data.hash()) && !read.contains(&data.hash());
             let is_provided = |wanted: &WantedFile| {
@@ -130,12 +135,14 @@ impl Backward<'_, '_> {
                     is_distinctive || data.is_named_like(&wanted.path)
                 }
             };
+
             let wanted = self.files.remove(&data.hash()).unwrap_or_default();
             self.search.reader.charge(wanted.len());
             let (provided, open): (Vec<_>, Vec<_>) = wanted.into_iter().partition(is_provided);
             for wanted in provided.iter() {
                 self.link(wanted.input, &reference);
             }
+
             if !open.is_empty() {
                 self.files.insert(data.hash(), open);
             }
@@ -143,11 +150,13 @@ impl Backward<'_, '_> {
                 outputs.push(data.to_item(&run.credentials));
             }
         }
+
         let mut names = BTreeSet::new();
         for (input, name) in values.into_iter().flatten() {
             self.link(input, &reference);
             names.insert(name);
         }
+
         let returned = step
             .outputs
             .iter()
@@ -248,6 +257,7 @@ impl Backward<'_, '_> {
             self.search.response.truncated = true;
             return;
         }
+
         let is_parameter = data.kind == Kind::Data;
         // The place of data in a value changes when a map collects it, so only its content counts.
         let is_returned = is_parameter && data.provider.is_some();

@@ -63,6 +63,7 @@ impl Forward<'_, '_> {
         let Some(run) = self.search.load(run)? else {
             return Ok(());
         };
+
         self.values.clear();
         self.versions.clear();
         self.matches.clear();
@@ -79,6 +80,7 @@ impl Forward<'_, '_> {
             has_untraced_step |= !trace.as_ref().is_some_and(Trace::is_complete);
             self.step(&run, index, trace.as_ref())?;
         }
+
         if has_untraced_step && self.is_in_snapshot(&run)? {
             self.search
                 .response
@@ -102,6 +104,7 @@ impl Forward<'_, '_> {
                     .map(Data::traced),
             );
         }
+
         let mut listed = HashSet::new();
         for data in &read {
             let hash = data.hash();
@@ -129,6 +132,7 @@ impl Forward<'_, '_> {
                     });
                 }
             }
+
             if (is_searched || derived.is_some()) && listed.insert((hash, &data.layer.path)) {
                 let mut item = data.to_item(&run.credentials);
                 for it in derived {
@@ -137,6 +141,7 @@ impl Forward<'_, '_> {
                 items.push(item);
             }
         }
+
         for parameter in inputs.parameters {
             let Some(provider) = parameter.provider else {
                 continue;
@@ -148,6 +153,7 @@ impl Forward<'_, '_> {
                 items.push(item);
             }
         }
+
         if !items.is_empty() {
             let outputs = self.derive(run, index, trace, &read.iter().map(Data::hash).collect())?;
             self.search.add_step(
@@ -173,6 +179,7 @@ impl Forward<'_, '_> {
                     self.search.reader.charge(matches.len());
                     files.extend(matches.iter().filter_map(|file| data.file(file)));
                 }
+
                 if let Ok(inner) = self.path.strip_prefix(project_path(run, &data))
                     && let Ok(found) =
                         entries.binary_search_by(|file| file.path.as_path().cmp(inner))
@@ -197,6 +204,7 @@ impl Forward<'_, '_> {
                 || self.derived.contains_key(&hash)
                 || file.path == self.path
         };
+
         let matches: Rc<[Layer]> = files.iter().filter(is_match).cloned().collect();
         self.matches.insert(key, matches.clone());
         matches
@@ -227,6 +235,7 @@ impl Forward<'_, '_> {
                 }
             }
         }
+
         if !outputs.is_empty() {
             self.matches.clear();
         }
@@ -253,6 +262,7 @@ impl Forward<'_, '_> {
             self.search.response.truncated = true;
             return;
         }
+
         let hash = data.hash();
         if read.contains(&hash) && self.derived.get(&hash).is_some_and(|it| it.path.is_none()) {
             return;
@@ -278,6 +288,7 @@ impl Forward<'_, '_> {
         let (Some(root), mut is_found) = (snapshot, false) else {
             return Ok(false);
         };
+
         if_available(tree::for_each_entry(
             self.search.reader.source,
             root,

@@ -76,6 +76,7 @@ pub fn hash_local(path: &Path) -> Result<Digest, Error> {
             location: FileLocation::Unstored,
         })
     };
+
     if !path.is_dir() {
         return Ok(content_of(path)?.hash);
     }
@@ -146,6 +147,7 @@ pub(crate) fn inputs_of(
     let Some(index) = run.steps.iter().position(|step| *step.path == *path) else {
         return Ok(Default::default());
     };
+
     let inputs = reader.inputs(&run, index, trace)?;
     let mut inputs = reader.describe(&run, index, inputs, trace)?;
     inputs.sort_by_key(|(_, origin)| !matches!(origin, Origin::Parameter(_)));

@@ -276,6 +276,7 @@ fn traced_file(path: &Path, state: &FileState) -> Option<Layer> {
     else {
         return None;
     };
+
     let content = FileContent {
         hash,
         size,
@@ -361,6 +362,7 @@ impl<'a> Reader<'a> {
                 return Ok(None);
             }
         }
+
         self.charge(WORK_PER_BLOB + steps.len() * WORK_PER_ENTRY);
         steps.sort_by_cached_key(|step| (graph.causal_position(&step.path), step.end_index));
         let mut writers = HashMap::<_, Vec<usize>>::new();
@@ -373,6 +375,7 @@ impl<'a> Reader<'a> {
                 writers.entry(key.clone()).or_default().push(index);
             }
         }
+
         let credentials = CredentialPaths::of([&graph]);
         Ok(Some(RunSteps {
             record: run_log.record,
@@ -458,6 +461,7 @@ impl<'a> Reader<'a> {
                         .contains_key(&KeyPart::Value(name.to_owned()))
                 })
         };
+
         let used = given.iter().filter(|(name, _)| is_used(name));
         let mut values: BTreeMap<Arc<str>, Option<&Value>> = used
             .map(|(_, it)| (it.source.clone(), Some(&it.value)))
@@ -490,6 +494,7 @@ impl<'a> Reader<'a> {
                 }
             }
         }
+
         for (name, value) in values {
             let provider = run.provider(index, &name, value);
             let frame = frames
@@ -506,12 +511,14 @@ impl<'a> Reader<'a> {
                     provider,
                 });
             }
+
             let data = layers.into_iter().map(|it| Data {
                 provider,
                 ..Data::new(Kind::Data, it)
             });
             inputs.data.extend(data);
         }
+
         inputs.data.extend(artifacts_got(&run.graph, step));
         add_traced(
             &mut inputs.data,
@@ -535,6 +542,7 @@ impl<'a> Reader<'a> {
             data.extend(self.shared_inputs(blob)?.iter().cloned().map(Data::traced));
         }
         self.charge(data.len());
+
         // A resident process and its step can both have read a file.
         let mut seen = HashSet::new();
         data.retain(|it| seen.insert((it.kind, it.layer.path.clone(), it.hash())));
@@ -551,6 +559,7 @@ impl<'a> Reader<'a> {
                 _ => items.push((data.to_item(&run.credentials), Origin::Data(data))),
             }
         }
+
         for parameter in parameters {
             let item = value_item(Kind::Value, &parameter.name, parameter.value.as_ref());
             items.push((item, Origin::Parameter(parameter)));
@@ -566,6 +575,7 @@ impl<'a> Reader<'a> {
                 );
             }
         }
+
         for it in trace.connections.iter() {
             add(Kind::Network, it.clone(), String::new());
         }
@@ -578,6 +588,7 @@ impl<'a> Reader<'a> {
                 .and_then(|it| it.packages.get(&name).cloned());
             add(Kind::Package, name, version.unwrap_or_default());
         }
+
         if system_files > 0 {
             add(
                 Kind::System,
@@ -610,6 +621,7 @@ impl<'a> Reader<'a> {
                     .map(|it| Data::new(Kind::Data, it)),
             );
         }
+
         let writes = trace.iter().flat_map(|trace| &trace.writes);
         add_traced(
             &mut data,
@@ -644,6 +656,7 @@ impl<'a> Reader<'a> {
                 items: None,
             },
         };
+
         let layers = match frame {
             None => data.layers.clone(),
             Some((path, label)) => {
@@ -654,6 +667,7 @@ impl<'a> Reader<'a> {
                 data.items.insert(items).select(path, label)
             }
         };
+
         self.charge(layers.len() * WORK_PER_ENTRY);
         self.values.insert(key, data);
         Ok(layers)
@@ -720,6 +734,7 @@ fn artifacts_got(graph: &Graph, step: &NodeRecord) -> Vec<Data> {
     let Some(artifacts) = artifacts.filter(|artifacts| !artifacts.is_empty()) else {
         return Vec::new();
     };
+
     let recorded = |name: &str| step.attempts.last()?.parameter(name).cloned();
     let texts = graph
         .task_at(&step.path)

@@ -41,6 +41,7 @@ fn every_flipped_bit_and_truncation_is_detected() {
     add_archive(&mut writer);
     let intact = bytes_of(writer);
     assert_eq!(read_first_archive(&intact), Ok(testing::entries()));
+
     for bit in 0..intact.len() * 8 {
         let mut damaged = intact.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
@@ -50,6 +51,7 @@ fn every_flipped_bit_and_truncation_is_detected() {
             "bit {bit}"
         );
     }
+
     for length in 0..intact.len() {
         let error = read_first_archive(&intact[..length]).unwrap_err();
         assert_eq!(error.code, Code::Damaged, "a cut at {length}");
@@ -86,6 +88,7 @@ fn a_corrupt_entry_is_not_copied() {
         copy.copy(entry, &*reader(&bytes)).unwrap_err().code,
         Code::Damaged
     );
+
     bytes[20] ^= 1;
     assert_eq!(bytes_of(copy), bytes);
 }
@@ -106,6 +109,7 @@ fn a_segment_matches_the_golden_file() {
             binary_version,
         })
     };
+
     writer.add_archive(true, write).unwrap();
     let output = EntryKind::Output(Fence(3)..=Fence(5));
     for kind in [
@@ -115,6 +119,7 @@ fn a_segment_matches_the_golden_file() {
     ] {
         writer.add(&RunId::new("run"), 2, kind, b"body").unwrap();
     }
+
     let kinds = Vec::from_iter(writer.entries.iter().map(|entry| entry.kind.clone()));
     let golden = dagmar_golden::frozen("history-segment-v1.bin", &bytes_of(writer));
     let entries = read_contents("segment", golden.len() as u64, &*reader(&golden)).unwrap();

@@ -95,6 +95,7 @@ impl<'a> InputAudit<'a> {
                 original_writes.entry(hash).or_default().push(path);
             }
         }
+
         let results = old
             .steps
             .iter()
@@ -142,6 +143,7 @@ impl<'a> InputAudit<'a> {
             } else {
                 Rc::default()
             };
+
             let has_new_failure = step.node.status == NodeStatus::Failed
                 && original.is_some_and(|it| it.node.status == NodeStatus::Succeeded);
             let mut findings = BTreeMap::<_, BTreeSet<_>>::new();
@@ -159,6 +161,7 @@ impl<'a> InputAudit<'a> {
                         .insert(path);
                 }
             }
+
             for write in trace
                 .writes
                 .iter()
@@ -169,6 +172,7 @@ impl<'a> InputAudit<'a> {
                     .or_default()
                     .insert(write.path.clone());
             }
+
             caveats.extend(
                 findings
                     .into_iter()
@@ -196,6 +200,7 @@ impl<'a> InputAudit<'a> {
                 None => Some(Finding::UncomparedCredentials),
             };
         }
+
         let is_absent = *observed == Observation::State(FileState::Absent);
         if is_absent
             && is_data(&self.old.record().context, path)
@@ -205,6 +210,7 @@ impl<'a> InputAudit<'a> {
         {
             return Some(Finding::Missing);
         }
+
         let is_possible = |hash| {
             self.possible_writes
                 .contains(&(path.as_path().to_owned(), hash))
@@ -212,11 +218,13 @@ impl<'a> InputAudit<'a> {
         if !self.with_changes && content_hash(observed).is_some_and(is_possible) {
             return Some(Finding::Contaminated);
         }
+
         let suspicion = match self.in_working_tree(path) {
             Some((root, relative)) => self.examine_working_tree(root, relative, observed, baseline),
             None if path.is_in_project() => self.examine_project(input, baseline),
             None => self.examine_outside(input, baseline),
         };
+
         let is_expected = self.with_changes && path.is_in_project();
         let is_changed = !is_expected && baseline.has_observed(input) == Some(false);
         suspicion.or(is_changed.then_some(Finding::Changed))
@@ -247,6 +255,7 @@ impl<'a> InputAudit<'a> {
         {
             return None;
         }
+
         let path = path.as_path();
         let recorded = baseline
             .snapshot
@@ -297,10 +306,12 @@ impl<'a> InputAudit<'a> {
                 .observations(&TracedPath::new(path))
                 .any(|it| content_hash(it) == Some(hash))
         };
+
         let is_harmless = in_snapshot.is_some_and(|file| file.hash == hash)
             || has_hash(relative)
             || has_hash(&root.join(relative))
             || is_in_virtual_environment(&root.join(relative));
+
         // With changes, the working tree is the code that is tried.
         let is_tried = self.with_changes && in_snapshot.is_some();
         (!is_harmless && !is_tried).then_some(Finding::UsedWorkingTree)
@@ -315,6 +326,7 @@ impl<'a> InputAudit<'a> {
         if writes.any(|written| path == *written || !was_input && path.ends_with(written)) {
             return Some(Finding::Contaminated);
         }
+
         // What untraced steps have written shows only in its time.
         let has_untraced = || {
             self.old
@@ -322,12 +334,14 @@ impl<'a> InputAudit<'a> {
                 .iter()
                 .any(|step| step.complete_trace().is_none())
         };
+
         let record = self.old.record();
         let root = self.working_tree?;
         // What is left of the working tree here is the state directory.
         if path.starts_with(root) {
             return None;
         }
+
         let modified = fs::symlink_metadata(path)
             .and_then(|it| it.modified())
             .ok()?;
@@ -369,6 +383,7 @@ impl<'a> InputAudit<'a> {
             self.snapshots
                 .insert(root, Rc::new(if_available(loaded)?.unwrap_or_default()));
         }
+
         Ok(Baseline {
             trace,
             shared: self.shared(trace)?,
