@@ -3,10 +3,12 @@
 use std::error::Error;
 use std::path::PathBuf;
 
+use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
 use protox::prost_reflect::{
     DescriptorPool, DynamicMessage, MethodDescriptor, ReflectMessage as _,
 };
+use tonic_prost_build::Builder;
 
 const FILES: &[&str] = &[
     "dagmar/v1/rule.proto",
@@ -53,10 +55,20 @@ fn main() -> Result<(), Box<dyn Error>> {
         out.join("rules.rs"),
         rule_table(&compiler.descriptor_pool())?,
     )?;
-    let mut descriptors = compiler.file_descriptor_set();
 
-    // prost drops unknown fields, which a submitted context must not have. So the generated request
-    // keeps it as bytes, which is the same on the wire, for `convert::submitted_context`.
+    let mut descriptors = compiler.file_descriptor_set();
+    keep_submitted_context_as_bytes(&mut descriptors);
+    let builder = tonic_prost_build::configure()
+        .bytes(".dagmar.v1.SubmitRunRequest.graph")
+        .bytes(".dagmar.v1.SubmitRunRequest.context")
+        .bytes(".dagmar.v1.SendRaftMessagesRequest.data");
+    with_shared_types(builder, &descriptors).compile_fds(descriptors)?;
+    Ok(())
+}
+
+/// prost drops unknown fields, which a submitted context must not have. So the generated request
+/// keeps it as bytes, which is the same on the wire, for `convert::submitted_context`.
+fn keep_submitted_context_as_bytes(descriptors: &mut FileDescriptorSet) {
     let messages = descriptors
         .file
         .iter_mut()
@@ -71,13 +83,10 @@ fn main() -> Result<(), Box<dyn Error>> {
             field.type_name = None;
         }
     }
+}
 
-    let mut builder = tonic_prost_build::configure()
-        .bytes(".dagmar.v1.SubmitRunRequest.graph")
-        .bytes(".dagmar.v1.SubmitRunRequest.context")
-        .bytes(".dagmar.v1.SendRaftMessagesRequest.data");
-
-    // `dagmar-common` has the types of `context.proto`.
+/// `dagmar-common` has the types of `context.proto`.
+fn with_shared_types(mut builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
     let shared = descriptors
         .file
         .iter()
@@ -97,12 +106,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         );
     }
 
-    builder = builder.extern_path(
+    builder.extern_path(
         ".dagmar.v1.TriggerKind",
         "::dagmar_common::context::TriggerKind",
-    );
-    builder.compile_fds(descriptors)?;
-    Ok(())
+    )
 }
 
 /// The source of `rules::METHODS`. Fails for a method that does not say who may call it.
@@ -133,11 +140,11 @@ fn rule_row(method: &MethodDescriptor, rule: &DynamicMessage) -> Option<String> 
     let role = variant(rule, "role").map_or("None".into(), |role| format!("Some(Role::{role})"));
     let is_stream = method.is_client_streaming() || method.is_server_streaming();
     let flags: String = (rule.descriptor().fields())
-        .filter_map(|it| {
+        .filter_map(|field| {
             Some(format!(
                 ", {}: {}",
-                it.name(),
-                rule.get_field(&it).as_bool()?
+                field.name(),
+                rule.get_field(&field).as_bool()?
             ))
         })
         .collect();
@@ -152,7 +159,7 @@ fn variant(rule: &DynamicMessage, field: &str) -> Option<String> {
     let field = rule
         .descriptor()
         .get_field_by_name(field)
-        .filter(|it| rule.has_field(it))?;
+        .filter(|descriptor| rule.has_field(descriptor))?;
     let value = field
         .kind()
         .as_enum()?

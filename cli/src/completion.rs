@@ -64,7 +64,7 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
         .filter(|name| is_candidate(name, &text))
         .take(CANDIDATES_MAX);
     names
-        .map(|it| CompletionCandidate::new(it.chars().flat_map(escape).collect::<String>()))
+        .map(|name| CompletionCandidate::new(name.chars().flat_map(escape).collect::<String>()))
         .collect()
 }
 

@@ -15,7 +15,7 @@ use dagmar_submission::run_context;
 use serde_json::json;
 
 use crate::exit::Exit;
-use crate::failure::CommandResult;
+use crate::failure::{CommandResult, Failure};
 use crate::options::OutputFormat;
 use crate::render::text::escaped;
 use crate::session::{BaseSession, print_line};
@@ -31,130 +31,154 @@ pub fn export(
     output: Option<&Path>,
     format: OutputFormat,
 ) -> CommandResult {
-    let selected = compiled.configuration.export_target();
-    let selected =
-        selected.filter(|engine| requested_engine.is_none_or(|name| name == engine.name()));
-    let Some(engine) = selected else {
-        let name = requested_engine.unwrap_or("another engine");
-        let message = format!("the configuration does not select {name}");
-        let settings = match requested_engine {
-            Some("Step Functions") => "type: step-functions, cluster: …, task_definition: …",
-            _ => "type: argo, image: python:3.12",
-        };
-        return Err(Error::new(Code::Usage, message)
-            .with_detail("exporting requires an executor that specifies where steps run")
-            .with_help(format!(
-                "executor: {{{settings}}}    in the configuration file"
-            ))
-            .into());
-    };
+    let engine = selected_engine(compiled, requested_engine)?;
+    let store = shared_store(compiled)?;
 
-    let Some(store) = compiled.configuration.shared_store() else {
-        return Err(
-            Error::new(Code::Usage, "the configuration has no shared store")
-                .with_detail(
-                    "steps run in separate containers and exchange results through a bucket",
-                )
-                .with_help("run_log_store: {type: s3, bucket: NAME}    in the configuration file")
-                .into(),
-        );
-    };
-
-    let decoded = graph::decode(&compiled.graph);
-    let mut decoded = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    let mut decoded = graph::decode(&compiled.graph)
+        .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let is_scheduled = decoded.settings.triggers.schedule.is_some();
-
-    // Each run of the workflow has its own logical time, unless the user has chosen a partition.
-    let is_chosen = compiled.context.partition.is_some() && compiled.partition_notice.is_none();
-    let chosen = decoded
-        .settings
-        .partition
-        .as_ref()
-        .filter(|_| is_chosen)
-        .map(|it| it.name.clone());
-    if let Some(name) = chosen.as_ref().filter(|_| is_scheduled) {
-        let message = format!("{name} cannot be set: each scheduled run has its own partition");
-        return Err(Error::new(Code::Usage, message).into());
-    }
-
-    for (name, value) in &compiled.parameters {
-        if !decoded.settings.binds(name) || chosen.as_deref() == Some(&**name) {
-            set_default(&mut decoded, name, value);
-        }
-    }
-
-    let missing = decoded
-        .parameters
-        .iter()
-        .find(|it| it.default.is_none() && !it.is_bound);
-    if let Some(missing) = missing.filter(|_| is_scheduled) {
-        let message = format!(
-            "parameter `{}` needs a default because the pipeline has a schedule",
-            sanitize(&missing.name)
-        );
-        return Err(Error::new(Code::Usage, message)
-            .with_help("parameters: {NAME: {default: VALUE}}    in the pipeline")
-            .into());
+    set_defaults(&mut decoded, compiled, is_scheduled)?;
+    if is_scheduled {
+        check_defaults(&decoded)?;
     }
 
     let export_store = ExportStore::open(store, &session.state()?.catalog())?;
     let plan = upload_plan(session, &export_store, compiled, &decoded)?.upload(&export_store)?;
+
     let name = if decoded.name.is_empty() {
         source.file.display().to_string()
     } else {
         decoded.name.clone()
     };
-
     let request = ExportRequest {
         graph: &decoded,
         name: &name,
         store,
         plan,
     };
-    let workflow = exporter(engine).export(request);
-    let workflow =
-        workflow.map_err(|unsupported| unsupported_error(source, engine, &unsupported))?;
-    if decoded.tasks.iter().any(|task| task.cache.is_some()) {
-        let engine = engine.name();
+    let workflow = exporter(engine)
+        .export(request)
+        .map_err(|unsupported| unsupported_error(source, engine, &unsupported))?;
+    report_ignored_keys(session, engine, &decoded);
+
+    let output = output.unwrap_or(Path::new(engine.output_file()));
+    files::replace(&session.project.root().join(output), workflow.as_bytes())?;
+    let file = output.display().to_string();
+    report_written(session, &file, compiled.step_count as u64, format)?;
+
+    let next = exporter(engine).submit_command(&shell_quote(&file), is_scheduled);
+    session.hint(&format!("  next   {next}"));
+    Ok(Exit::Success)
+}
+
+/// The engine of the configuration, which must be the `requested` one.
+fn selected_engine<'a>(
+    compiled: &'a CompiledPipeline,
+    requested: Option<&str>,
+) -> Result<&'a ExportTarget, Error> {
+    if let Some(engine) = compiled.configuration.export_target()
+        && requested.is_none_or(|name| name == engine.name())
+    {
+        return Ok(engine);
+    }
+
+    let name = requested.unwrap_or("another engine");
+    let message = format!("the configuration does not select {name}");
+    let settings = match requested {
+        Some("Step Functions") => "type: step-functions, cluster: …, task_definition: …",
+        _ => "type: argo, image: python:3.12",
+    };
+    Err(Error::new(Code::Usage, message)
+        .with_detail("exporting requires an executor that specifies where steps run")
+        .with_help(format!(
+            "executor: {{{settings}}}    in the configuration file"
+        )))
+}
+
+fn shared_store(compiled: &CompiledPipeline) -> Result<&str, Error> {
+    compiled.configuration.shared_store().ok_or_else(|| {
+        Error::new(Code::Usage, "the configuration has no shared store")
+            .with_detail("steps run in separate containers and exchange results through a bucket")
+            .with_help("run_log_store: {type: s3, bucket: NAME}    in the configuration file")
+    })
+}
+
+/// Makes the values of the parameters the defaults of the workflow's inputs.
+fn set_defaults(
+    graph: &mut Graph,
+    compiled: &CompiledPipeline,
+    is_scheduled: bool,
+) -> Result<(), Error> {
+    // Each run of the workflow has its own logical time, unless the user has chosen a partition.
+    let is_chosen = compiled.context.partition.is_some() && compiled.partition_notice.is_none();
+    let chosen = match &graph.settings.partition {
+        Some(partition) if is_chosen => Some(partition.name.clone()),
+        _ => None,
+    };
+    if is_scheduled && let Some(name) = &chosen {
+        let message = format!("{name} cannot be set: each scheduled run has its own partition");
+        return Err(Error::new(Code::Usage, message));
+    }
+
+    for (name, value) in &compiled.parameters {
+        if !graph.settings.binds(name) || chosen.as_deref() == Some(&**name) {
+            set_default(graph, name, value);
+        }
+    }
+    Ok(())
+}
+
+/// Nobody gives values to a run that a schedule starts.
+fn check_defaults(graph: &Graph) -> Result<(), Error> {
+    let missing = graph
+        .parameters
+        .iter()
+        .find(|parameter| parameter.default.is_none() && !parameter.is_bound);
+    let Some(missing) = missing else {
+        return Ok(());
+    };
+
+    let message = format!(
+        "parameter `{}` needs a default because the pipeline has a schedule",
+        sanitize(&missing.name)
+    );
+    Err(Error::new(Code::Usage, message)
+        .with_help("parameters: {NAME: {default: VALUE}}    in the pipeline"))
+}
+
+fn report_ignored_keys(session: &BaseSession, engine: &ExportTarget, graph: &Graph) {
+    let engine = engine.name();
+    let tasks = &graph.tasks;
+    if tasks.iter().any(|task| task.cache.is_some()) {
         session.notices().info(format!(
             "`cache` has no effect on {engine}: its steps are traced, and always run"
         ));
     }
-
-    if decoded
-        .tasks
-        .iter()
-        .any(|task| task.resident_function().is_some())
-    {
-        let engine = engine.name();
+    if tasks.iter().any(|task| task.resident_function().is_some()) {
         session.notices().info(format!(
             "`reuse` has no effect on {engine}: each item runs in a container of its own"
         ));
     }
+}
 
-    let output = output.unwrap_or(Path::new(engine.output_file()));
-    files::replace(&session.project.root().join(output), workflow.as_bytes())?;
-    let name = output.display().to_string();
-    let steps = compiled.step_count as u64;
-    let line = format!(
-        "{}: {}",
-        escaped(&name),
-        display::format_count(steps, "step")
-    );
-
+fn report_written(
+    session: &BaseSession,
+    file: &str,
+    step_count: u64,
+    format: OutputFormat,
+) -> Result<(), Failure> {
+    let steps = display::format_count(step_count, "step");
+    let line = format!("{}: {steps}", escaped(file));
     match format {
         OutputFormat::Table => print_line(line)?,
         OutputFormat::Json => {
             session.hint(&line);
             session
                 .response
-                .print(&format!("{:#}\n", json!({ "written": name })))?;
+                .print(&format!("{:#}\n", json!({ "written": file })))?;
         }
     }
-
-    let next = exporter(engine).submit_command(&shell_quote(&name), is_scheduled);
-    session.hint(&format!("  next   {next}"));
-    Ok(Exit::Success)
+    Ok(())
 }
 
 /// Lists each step that the engine does not support, with its source location.
@@ -180,7 +204,8 @@ fn unsupported_error(
     } in unsupported
     {
         let location = text.as_ref().and_then(|text| element.location(&file, text));
-        let location = location.map(|it| format!("{}:{}:{}: ", it.file, it.line, it.column));
+        let location = location
+            .map(|location| format!("{}:{}:{}: ", location.file, location.line, location.column));
         let detail = format!(
             "{}`{}` {reason}",
             location.unwrap_or_default(),
@@ -225,12 +250,13 @@ fn upload_plan(
     let started_at = dagmar_daemon::clock::wall();
     let snapshot = CodeSnapshot::list(project, &compiled.graph, &context)?;
     check_secrets(decoded, &snapshot)?;
-    snapshot
-        .exclusion_notice()
-        .inspect(|line| session.hint(line));
-    snapshot
-        .credentials_warning()
-        .inspect(|line| session.notices().warn(line));
+    if let Some(line) = snapshot.exclusion_notice() {
+        session.hint(&line);
+    }
+    if let Some(line) = snapshot.credentials_warning() {
+        session.notices().warn(line);
+    }
+
     let mut writer = export_store.cache.writer()?;
     let stored = snapshot.write(&mut writer)?;
     writer.commit()?;

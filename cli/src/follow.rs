@@ -14,7 +14,7 @@ use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
-use dagmar_common::record::{RunState, RunStatus};
+use dagmar_common::record::{RunState, RunStatus, RunSummary};
 use dagmar_daemon::clock;
 use dagmar_proto::v1::RunPlan;
 use dagmar_runs::step_trace;
@@ -238,12 +238,7 @@ pub fn detach_hint(run: &RunId) -> String {
 
 fn show(
     display: &mut ProgressDisplay<'_>,
-    FollowOptions {
-        verbosity,
-        has_output,
-        earlier,
-        ..
-    }: FollowOptions<'_>,
+    options: FollowOptions<'_>,
     foreground: Option<&dyn ForegroundRun>,
     deadline: Option<Instant>,
 ) -> Result<(), Failure> {
@@ -254,90 +249,37 @@ fn show(
         Some(run) => (run.interrupts(), run.changes(), run.notices()),
         None => (
             signals::listen(),
-            service.watch(run, verbosity.detail())?,
+            service.watch(run, options.verbosity.detail())?,
             never(),
         ),
     };
 
-    let is_drawn = verbosity == Verbosity::Normal && session.err.is_live;
-    let has_lines = verbosity != Verbosity::Quiet && !is_drawn;
-    let is_queued = || {
-        service
-            .summary(run)
-            .is_ok_and(|it| it.state() == RunState::Queued)
-    };
-
-    if has_lines && foreground.is_none() && is_queued() {
-        session.hint(&format!(
-            "{run} is queued behind other runs: dagmar why {run}"
-        ));
-    }
-
-    // The display shows the progress bars of steps above its own lines.
-    let mode = if is_drawn {
-        RedrawMode::Never
-    } else {
-        RedrawMode::of(session.out)
-    };
-
-    let mut output = StepOutput::open(service, run, has_output, earlier, mode)?;
+    let mut follower = Follower::start(display, options, foreground)?;
     let timeout = deadline.map_or_else(never, at);
-    let mut interrupt_count = 0;
     loop {
-        let tick = if is_drawn {
-            after(display.until_next())
-        } else {
-            never()
-        };
-
+        let tick = follower.next_redraw();
         select! {
             recv(changes) -> change => {
                 let Ok(change) = change else {
-                    return match foreground {
-                        Some(_) if interrupt_count > 1 => Err(killed_error(run).into()),
-                        Some(_) => Err(engine_stopped(service, run).into()),
-                        None => Ok(check_has_ended(service, run)?),
-                    };
+                    return follower.explain_disconnection();
                 };
-                if is_drawn && let RunChange::Step(step) = &change {
-                    display.failed_items.push(step);
-                }
-                let has_ended = matches!(change, RunChange::Ended { .. });
-                if has_ended {
-                    display.clear();
-                    output.print_rest(display);
-                }
-                if has_lines && let Some(line) = events::line(run, &change) {
-                    output.erase_bars();
-                    session.hint(&line);
-                }
-                if has_ended {
-                    if is_drawn {
-                        display.draw()?;
-                    }
+                follower.show_change(&change)?;
+                if matches!(change, RunChange::Ended { .. }) {
                     return Ok(());
                 }
             }
-            recv(interrupts) -> _ => {
-                let Some(foreground) = foreground else {
-                    session.hint(&detach_hint(run));
-                    return Err(Failure::Interrupted);
-                };
-                interrupt_count += 1;
-                display.clear();
-                output.erase_bars();
-                stop(session, run, foreground, interrupt_count)?;
-            }
+            recv(interrupts) -> _ => follower.interrupt()?,
             recv(notices) -> notice => match notice {
                 Ok(notice) => {
-                    display.clear();
-                    output.erase_bars();
+                    follower.make_room();
                     session.notices().info(notice);
                 }
                 // The engine is stopping, and the stream of changes reports why.
                 Err(_) => notices = never(),
             },
-            recv(output.fragments) -> fragment => output.print(fragment.ok(), display),
+            recv(follower.output.fragments) -> fragment => {
+                follower.output.print(fragment.ok(), follower.display);
+            }
             recv(timeout) -> _ => {
                 // An ended run is reported however short the timeout is.
                 if service.summary(run)?.status != RunStatus::Running {
@@ -347,8 +289,127 @@ fn show(
             }
             recv(tick) -> _ => {}
         }
-        if is_drawn && display.until_next().is_zero() {
-            display.draw()?;
+        follower.redraw_if_due()?;
+    }
+}
+
+/// Shares the terminal between the progress of a run, its events and the output of its steps.
+struct Follower<'a, 'session> {
+    display: &'a mut ProgressDisplay<'session>,
+    output: StepOutput,
+    /// Present if this process executes the run.
+    foreground: Option<&'a dyn ForegroundRun>,
+    is_drawn: bool,
+    /// Whether changes are printed as lines.
+    has_lines: bool,
+    interrupt_count: u32,
+}
+
+impl<'a, 'session> Follower<'a, 'session> {
+    fn start(
+        display: &'a mut ProgressDisplay<'session>,
+        options: FollowOptions<'_>,
+        foreground: Option<&'a dyn ForegroundRun>,
+    ) -> Result<Self, Error> {
+        let session = display.session;
+        let run = display.run;
+        let service = &*session.service;
+        let is_drawn = options.verbosity == Verbosity::Normal && session.err.is_live;
+        let has_lines = options.verbosity != Verbosity::Quiet && !is_drawn;
+
+        if has_lines
+            && foreground.is_none()
+            && let Ok(summary) = service.summary(run)
+            && summary.state() == RunState::Queued
+        {
+            session.hint(&format!(
+                "{run} is queued behind other runs: dagmar why {run}"
+            ));
+        }
+
+        // The display shows the progress bars of steps above its own lines.
+        let mode = if is_drawn {
+            RedrawMode::Never
+        } else {
+            RedrawMode::of(session.out)
+        };
+        let output = StepOutput::open(service, run, options.has_output, options.earlier, mode)?;
+        Ok(Follower {
+            display,
+            output,
+            foreground,
+            is_drawn,
+            has_lines,
+            interrupt_count: 0,
+        })
+    }
+
+    fn next_redraw(&self) -> Receiver<Instant> {
+        if self.is_drawn {
+            after(self.display.until_next())
+        } else {
+            never()
+        }
+    }
+
+    fn redraw_if_due(&mut self) -> Result<(), Error> {
+        if self.is_drawn && self.display.until_next().is_zero() {
+            self.display.draw()?;
+        }
+        Ok(())
+    }
+
+    /// Removes everything that is redrawn in place, before a line on stderr.
+    fn make_room(&mut self) {
+        self.display.clear();
+        self.output.erase_bars();
+    }
+
+    fn show_change(&mut self, change: &RunChange) -> Result<(), Error> {
+        if self.is_drawn
+            && let RunChange::Step(step) = change
+        {
+            self.display.failed_items.push(step);
+        }
+
+        let has_ended = matches!(change, RunChange::Ended { .. });
+        if has_ended {
+            self.display.clear();
+            self.output.print_rest(self.display);
+        }
+        if self.has_lines
+            && let Some(line) = events::line(self.display.run, change)
+        {
+            self.output.erase_bars();
+            self.display.session.hint(&line);
+        }
+        if has_ended && self.is_drawn {
+            self.display.draw()?;
+        }
+        Ok(())
+    }
+
+    fn interrupt(&mut self) -> Result<(), Failure> {
+        let session = self.display.session;
+        let run = self.display.run;
+        let Some(foreground) = self.foreground else {
+            session.hint(&detach_hint(run));
+            return Err(Failure::Interrupted);
+        };
+
+        self.interrupt_count += 1;
+        self.make_room();
+        Ok(stop(session, run, foreground, self.interrupt_count)?)
+    }
+
+    /// The outcome if the stream of changes closes before it has reported the end of the run.
+    fn explain_disconnection(&self) -> Result<(), Failure> {
+        let service = &*self.display.session.service;
+        let run = self.display.run;
+        match self.foreground {
+            Some(_) if self.interrupt_count > 1 => Err(killed_error(run).into()),
+            Some(_) => Err(engine_stopped(service, run).into()),
+            None => Ok(check_has_ended(service, run)?),
         }
     }
 }
@@ -399,71 +460,21 @@ fn report_end(
     options: FollowOptions<'_>,
     has_listed_failures: bool,
 ) -> CommandResult {
-    let CompletedRun {
-        summary,
-        has_output,
-        ran_in_place,
-        may_use_cache,
-        warnings,
-    } = completion;
+    let summary = &completion.summary;
     let run = &summary.run_id;
-    let is_quiet = options.verbosity == Verbosity::Quiet;
 
     // The run has ended whether or not anyone reads stdout.
-    let printed = match options.format {
-        _ if !options.has_result => Ok(()),
-        OutputFormat::Table if is_quiet => print_line(run),
-        OutputFormat::Table => {
-            let end = progress::end_line(&summary, &session.out);
-            print_lines(std::iter::once(end).chain(result_line(session, run)))
-        }
-        OutputFormat::Json if is_quiet => Ok(()),
-        OutputFormat::Json => {
-            session.hint(&progress::end_line(&summary, &session.err));
-            Ok(())
-        }
-    };
-
-    if !is_quiet {
-        let mut failures = Failures::default();
-        let mut unstored = UnstoredFiles::default();
-        let mut cache = CacheReport::of(&summary);
-        if summary.counts.failed > 0 || !ran_in_place || may_use_cache {
-            for entry in session.service.run_log(run)?.entries {
-                let entry = entry?;
-                failures.push(&entry);
-                unstored.push(&entry);
-                cache.push(&entry);
-            }
-        }
-
-        let retry = retry_hint(run, summary.status, failures.first_unknown_step());
-        if has_listed_failures {
-            failures.keep_first_items();
-        }
-        let failures = failures.lines(run.as_str(), &session.err);
-        let show = (!failures.is_empty()).then(|| format!("  show   dagmar show {run}"));
-
-        // Without a trace, the advice is only less specific.
-        let cache = cache.lines(run, |blob| {
-            step_trace::download(&*session.service, blob).ok()
-        });
-        for line in cache
-            .into_iter()
-            .chain(unstored.lines())
-            .chain(failures)
-            .chain(show)
-            .chain(retry)
-        {
-            session.hint(&line);
-        }
+    let printed = print_result(session, summary, options);
+    if options.verbosity != Verbosity::Quiet {
+        print_advice(session, &completion, has_listed_failures)?;
     }
 
     let exit = Exit::from_run_status(summary.status);
-    if exit == Exit::Success && has_output && options == FollowOptions::new(options.verbosity) {
+    let has_default_options = options == FollowOptions::new(options.verbosity);
+    if exit == Exit::Success && completion.has_output && has_default_options {
         session.hint(&format!("  logs   dagmar logs {run}"));
     }
-    for warning in warnings.iter() {
+    for warning in &completion.warnings {
         session.notices().warn(warning);
     }
 
@@ -474,6 +485,75 @@ fn report_end(
         Err(error) if exit == Exit::Success => Err(error.into()),
         _ => Ok(exit),
     }
+}
+
+fn print_result(
+    session: &Session,
+    summary: &RunSummary,
+    options: FollowOptions<'_>,
+) -> std::io::Result<()> {
+    if !options.has_result {
+        return Ok(());
+    }
+
+    let run = &summary.run_id;
+    let is_quiet = options.verbosity == Verbosity::Quiet;
+    match options.format {
+        OutputFormat::Table if is_quiet => print_line(run),
+        OutputFormat::Table => {
+            let end = progress::end_line(summary, &session.out);
+            print_lines(std::iter::once(end).chain(result_line(session, run)))
+        }
+        OutputFormat::Json if is_quiet => Ok(()),
+        OutputFormat::Json => {
+            session.hint(&progress::end_line(summary, &session.err));
+            Ok(())
+        }
+    }
+}
+
+/// Prints cache lookups, files that were not stored and failures, with the commands to run next.
+fn print_advice(
+    session: &Session,
+    completion: &CompletedRun,
+    has_listed_failures: bool,
+) -> Result<(), Error> {
+    let summary = &completion.summary;
+    let run = &summary.run_id;
+
+    let mut failures = Failures::default();
+    let mut unstored = UnstoredFiles::default();
+    let mut cache = CacheReport::of(summary);
+    if summary.counts.failed > 0 || !completion.ran_in_place || completion.may_use_cache {
+        for entry in session.service.run_log(run)?.entries {
+            let entry = entry?;
+            failures.push(&entry);
+            unstored.push(&entry);
+            cache.push(&entry);
+        }
+    }
+
+    let retry = retry_hint(run, summary.status, failures.first_unknown_step());
+    if has_listed_failures {
+        failures.keep_first_items();
+    }
+    let failures = failures.lines(run.as_str(), &session.err);
+    let show = (!failures.is_empty()).then(|| format!("  show   dagmar show {run}"));
+
+    // Without a trace, the advice is only less specific.
+    let cache = cache.lines(run, |blob| {
+        step_trace::download(&*session.service, blob).ok()
+    });
+    let lines = cache
+        .into_iter()
+        .chain(unstored.lines())
+        .chain(failures)
+        .chain(show)
+        .chain(retry);
+    for line in lines {
+        session.hint(&line);
+    }
+    Ok(())
 }
 
 /// The run has ended as reported even if its log cannot be read.

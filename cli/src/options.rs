@@ -105,7 +105,17 @@ pub enum StateChoice {
     Queued,
 }
 
-pub fn parse_since(text: &str) -> Result<WallTime, String> {
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidValue {
+    #[error("expected a duration or date such as 12h, 7d, 2026-12-24 or 2026-12-24T08:00:00Z")]
+    Time,
+    #[error("expected a duration such as 90s, 10m or 2h")]
+    Duration,
+    #[error("expected a size such as 500MB, 20GB or 1.5TB")]
+    Size,
+}
+
+pub fn parse_since(text: &str) -> Result<WallTime, InvalidValue> {
     let now = jiff::Zoned::now();
     let duration = text
         .parse::<jiff::Span>()
@@ -120,21 +130,18 @@ pub fn parse_since(text: &str) -> Result<WallTime, String> {
 
     let since = duration.or_else(day).map(|since| since.timestamp());
     let since = since.or_else(|| text.parse().ok());
-    let since = since
-        .ok_or("expected a duration or date such as 12h, 7d, 2026-12-24 or 2026-12-24T08:00:00Z")?;
+    let since = since.ok_or(InvalidValue::Time)?;
     Ok(WallTime(since.as_microsecond()))
 }
 
-pub fn parse_duration(text: &str) -> Result<Span, String> {
+pub fn parse_duration(text: &str) -> Result<Span, InvalidValue> {
     let duration = text.parse::<jiff::SignedDuration>().ok();
     let duration = duration.and_then(|duration| std::time::Duration::try_from(duration).ok());
-    duration
-        .map(Span::from)
-        .ok_or_else(|| "expected a duration such as 90s, 10m or 2h".to_owned())
+    duration.map(Span::from).ok_or(InvalidValue::Duration)
 }
 
-pub fn parse_size(text: &str) -> Result<u64, &'static str> {
-    parse_bytes(text).ok_or("expected a size such as 500MB, 20GB or 1.5TB")
+pub fn parse_size(text: &str) -> Result<u64, InvalidValue> {
+    parse_bytes(text).ok_or(InvalidValue::Size)
 }
 
 #[cfg(test)]

@@ -19,9 +19,10 @@ pub fn function(text: &str) -> Option<InlinePipeline> {
         let step = json!({ "command_type": "notebook", "command": text });
         return Some(single(text, name, step));
     }
-    let (_, function) = text
-        .split_once(':')
-        .filter(|_| PythonFunction::is_path(text))?;
+    let (_, function) = text.split_once(':')?;
+    if !PythonFunction::is_path(text) {
+        return None;
+    }
     let step = json!({ "command_type": "python", "command": text });
     Some(single(text, &function.replace('.', " "), step))
 }

@@ -34,7 +34,10 @@ pub fn function(session: &BaseSession, argument: &Path) -> Option<InlinePipeline
     // Any other file is a pipeline, even if its name looks like a function.
     let is_pipeline =
         PipelineFile::python(argument).is_some() || session.project.root().join(argument).exists();
-    single_command::function(argument.to_str().filter(|_| is_notebook || !is_pipeline)?)
+    if is_pipeline && !is_notebook {
+        return None;
+    }
+    single_command::function(argument.to_str()?)
 }
 
 /// Whether an argument names an existing file, or a pipeline in an existing program.
@@ -88,7 +91,9 @@ pub fn overrides(arguments: &ParameterArguments) -> Overrides {
 
     // `-p FILE`, for compatibility with Magnus and runnable.
     let parameters_file = params.or_else(|| {
-        let at = parameters.iter().position(|it| is_parameters_file(it))?;
+        let at = parameters
+            .iter()
+            .position(|argument| is_parameters_file(argument))?;
         Some(parameters.remove(at).into())
     });
     Overrides {

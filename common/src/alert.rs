@@ -144,8 +144,11 @@ pub fn own_scheduled_time(context: &RunContext, generation: u32) -> Option<WallT
         || context
             .deployment
             .as_ref()
-            .is_some_and(|it| it.backfill.is_some());
-    context.scheduled_time.filter(|_| !is_repeated)
+            .is_some_and(|deployment| deployment.backfill.is_some());
+    if is_repeated {
+        return None;
+    }
+    context.scheduled_time
 }
 
 /// When a run becomes late, given the `deadline` of its pipeline.
@@ -155,12 +158,16 @@ pub fn run_deadline(
     submitted: WallTime,
     limit: Option<Span>,
 ) -> Option<WallTime> {
-    let limit = limit.filter(|_| is_real_run(context))?;
+    let limit = limit?;
+    if !is_real_run(context) {
+        return None;
+    }
+
     // A copy of an old run, as `run --from` makes it, is not late from its start.
     let is_triggered = context
         .deployment
         .as_ref()
-        .is_some_and(|it| it.ticket.is_some());
+        .is_some_and(|deployment| deployment.ticket.is_some());
     let scheduled = own_scheduled_time(context, generation)
         .filter(|time| is_triggered || time.plus(limit) > submitted);
     Some(scheduled.unwrap_or(submitted).plus(limit))

@@ -8,6 +8,7 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
+use thiserror::Error;
 
 use crate::cache_status::CacheStatus;
 use crate::data::{FileContent, FileLocation, TreeRef, is_plain_path};
@@ -376,9 +377,28 @@ enum Matcher {
     Glob(GlobSet),
 }
 
+/// Why a text is not a [`PathPattern`].
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum PathPatternError {
+    #[error("the path is empty or contains a control character")]
+    EmptyOrUnprintable,
+    #[error("the path is longer than {PATH_PATTERN_BYTES_MAX} bytes")]
+    TooLong,
+    #[error("the path is outside the step's working directory")]
+    OutsideWorkingDirectory,
+    #[error("{0}")]
+    Glob(globset::ErrorKind),
+}
+
+impl From<globset::Error> for PathPatternError {
+    fn from(error: globset::Error) -> PathPatternError {
+        PathPatternError::Glob(error.kind().clone())
+    }
+}
+
 impl PathPattern {
     /// Validates a pattern. This is cheaper than [`PathPattern::new`].
-    pub fn validate(text: &str) -> Result<(), String> {
+    pub fn validate(text: &str) -> Result<(), PathPatternError> {
         let text = normalize(text)?;
         if text.contains(WILDCARDS) {
             parse_glob(&text).map(|_| ())
@@ -387,7 +407,7 @@ impl PathPattern {
         }
     }
 
-    pub fn new(text: &str) -> Result<PathPattern, String> {
+    pub fn new(text: &str) -> Result<PathPattern, PathPatternError> {
         let text = normalize(text)?;
         let (literal, rest) = split_at_wildcard(&text);
         let base = match rest {
@@ -402,8 +422,8 @@ impl PathPattern {
             "" => Matcher::Literal,
             "**" if literal.is_empty() || literal.ends_with('/') => Matcher::Directory,
             _ => {
-                let built = GlobSetBuilder::new().add(parse_glob(&text)?).build();
-                Matcher::Glob(built.map_err(|error| error.kind().to_string())?)
+                let glob = parse_glob(&text)?;
+                Matcher::Glob(GlobSetBuilder::new().add(glob).build()?)
             }
         };
 
@@ -445,14 +465,12 @@ impl PathPattern {
 }
 
 /// The pattern without `.` and doubled slashes; `.` itself means everything.
-fn normalize(text: &str) -> Result<String, String> {
+fn normalize(text: &str) -> Result<String, PathPatternError> {
     if text.is_empty() || text.contains(char::is_control) {
-        return Err("the path is empty or contains a control character".to_owned());
+        return Err(PathPatternError::EmptyOrUnprintable);
     }
     if text.len() > PATH_PATTERN_BYTES_MAX {
-        return Err(format!(
-            "the path is longer than {PATH_PATTERN_BYTES_MAX} bytes"
-        ));
+        return Err(PathPatternError::TooLong);
     }
 
     let mut components = Vec::new();
@@ -460,7 +478,7 @@ fn normalize(text: &str) -> Result<String, String> {
         match component {
             Component::Normal(name) => components.push(name.to_string_lossy()),
             Component::CurDir => {}
-            _ => return Err("the path is outside the step's working directory".to_owned()),
+            _ => return Err(PathPatternError::OutsideWorkingDirectory),
         }
     }
 
@@ -471,9 +489,8 @@ fn normalize(text: &str) -> Result<String, String> {
     })
 }
 
-fn parse_glob(text: &str) -> Result<globset::Glob, String> {
-    let glob = GlobBuilder::new(text).literal_separator(true).build();
-    glob.map_err(|error| error.kind().to_string())
+fn parse_glob(text: &str) -> Result<globset::Glob, PathPatternError> {
+    Ok(GlobBuilder::new(text).literal_separator(true).build()?)
 }
 
 #[cfg(test)]

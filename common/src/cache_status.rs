@@ -67,7 +67,9 @@ impl CacheStatus {
             CacheStatus::Miss { .. } => {
                 let (cause, details) = self.explain_miss();
                 (
-                    cause.map_or("cache miss".to_owned(), |it| format!("cache miss: {it}")),
+                    cause.map_or("cache miss".to_owned(), |cause| {
+                        format!("cache miss: {cause}")
+                    }),
                     details,
                 )
             }
@@ -110,10 +112,9 @@ impl CacheStatus {
     pub fn find(outputs: &[(impl AsRef<str>, Value)]) -> Option<CacheStatus> {
         let (_, value) = outputs
             .iter()
-            .find(|it| OutputKind::CacheStatus.matches(it.0.as_ref()))?;
-        let (json, text) = (value.to_json(), |json: &serde_json::Value| {
-            Some(json.as_str()?.to_owned())
-        });
+            .find(|(name, _)| OutputKind::CacheStatus.matches(name.as_ref()))?;
+        let json = value.to_json();
+        let text = |json: &serde_json::Value| Some(json.as_str()?.to_owned());
         Some(match text(&json["from"]) {
             Some(from) => CacheStatus::Hit { from },
             None => CacheStatus::Miss {

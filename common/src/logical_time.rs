@@ -78,8 +78,9 @@ impl RunRecord {
     /// arguments, its object and the key of its partition. `graph` has the name of the last.
     pub fn own_parameters(&self, graph: &Graph) -> Vec<(Arc<str>, Value)> {
         let is_own = |name: &str| {
-            self.context.deployment.as_ref().is_some_and(|it| {
-                it.arguments.contains_key(name) || (name == OBJECT_PARAMETER && it.object.is_some())
+            self.context.deployment.as_ref().is_some_and(|deployment| {
+                deployment.arguments.contains_key(name)
+                    || (name == OBJECT_PARAMETER && deployment.object.is_some())
             })
         };
 
@@ -93,8 +94,12 @@ impl RunRecord {
             .partition
             .as_ref()
             .zip(self.context.partition.as_ref());
-        let key =
-            partition.map(|(it, partition)| (it.name.as_str().into(), Value::text(&partition.key)));
+        let key = partition.map(|(partitioning, partition)| {
+            (
+                partitioning.name.as_str().into(),
+                Value::text(&partition.key),
+            )
+        });
         given.chain(key).collect()
     }
 }
@@ -127,7 +132,7 @@ fn check_object(graph: &Graph, value: Option<&Value>) -> Result<(), Error> {
         && graph
             .parameters
             .iter()
-            .any(|it| it.name == OBJECT_PARAMETER && it.default.is_none());
+            .any(|parameter| parameter.name == OBJECT_PARAMETER && parameter.default.is_none());
     if is_required && value.is_some_and(|value| value.unquoted().is_empty()) {
         return Err(Error::new(
             Code::Usage,

@@ -10,7 +10,7 @@ use bincode::{Decode, Encode};
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use crate::artifact::PathPattern;
+use crate::artifact::{PathPattern, PathPatternError};
 use crate::data::{self, DataRef, FileContent, TreeRef, display_path};
 use crate::error::Error;
 use crate::graph::{Dimension, DimensionValues, ItemSource, MapItems};
@@ -48,7 +48,7 @@ pub enum ItemsError {
     #[error("`glob` selects files, but the map does not iterate over a directory")]
     GlobWithoutDirectory,
     #[error("invalid `glob`: {0}")]
-    InvalidGlob(String),
+    InvalidGlob(PathPatternError),
     #[error(
         "the matrix has more than {MATRIX_COMBINATIONS_MAX} combinations; move one of its keys to \
          a nested map"

@@ -100,9 +100,9 @@ impl Grants {
                 self.namespaces
                     .extend(names.iter().map(|name| (name.clone(), role)));
             }
-            (NamespaceSet::Only(names), None) => {
-                self.namespaces.retain(|it, _| !names.contains(it))
-            }
+            (NamespaceSet::Only(names), None) => self
+                .namespaces
+                .retain(|namespace, _| !names.contains(namespace)),
         }
     }
 
@@ -213,8 +213,10 @@ impl MemberName {
 
     /// None unless this is a worker.
     pub fn worker_id(&self) -> Option<WorkerId> {
-        let id = u128::from_str_radix(&self.name, 16).ok();
-        id.filter(|_| self.role == Role::Worker).map(WorkerId)
+        if self.role != Role::Worker {
+            return None;
+        }
+        u128::from_str_radix(&self.name, 16).ok().map(WorkerId)
     }
 }
 

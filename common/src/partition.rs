@@ -117,8 +117,8 @@ impl<'a> Calendar<'a> {
 
     /// The key in a form that suits a run id. A repeated hour ends in `b`.
     pub fn short_key(&self, number: PartitionNo) -> String {
-        let short = |it| {
-            self.key(it)
+        let short = |number| {
+            self.key(number)
                 .split(':')
                 .next()
                 .unwrap_or_default()
@@ -142,7 +142,10 @@ impl<'a> Calendar<'a> {
     pub fn parse(&self, text: &str) -> Result<PartitionNo, Error> {
         let (start, _) = self.parse_interval(text)?;
         let number = self.containing_timestamp(start);
-        if self.start(number).is_none_or(|it| it.timestamp() != start) {
+        if self
+            .start(number)
+            .is_none_or(|actual| actual.timestamp() != start)
+        {
             let name = &self.partitioning.name;
             let period = self.partitioning.period.as_str();
             let message = format!("{} is not the start of its {period}", sanitize(text));
@@ -158,8 +161,10 @@ impl<'a> Calendar<'a> {
         let is_local_hour = self.partitioning.period == Period::Hour
             && text.len() > 10
             && text.parse::<Timestamp>().is_err();
-        let local = text.parse::<DateTime>().ok().filter(|_| is_local_hour);
-        if local.is_some_and(|time| self.zone.to_ambiguous_timestamp(time).is_ambiguous()) {
+        if is_local_hour
+            && let Ok(time) = text.parse::<DateTime>()
+            && self.zone.to_ambiguous_timestamp(time).is_ambiguous()
+        {
             let name = &self.partitioning.name;
             let zone = &self.partitioning.time_zone;
             let message = format!(
@@ -219,7 +224,7 @@ impl<'a> Calendar<'a> {
             7 => format!("{text}-01")
                 .parse()
                 .ok()
-                .and_then(|it: Date| days(it, it.last_of_month())),
+                .and_then(|first: Date| days(first, first.last_of_month())),
             10 => text.parse().ok().and_then(|day| days(day, day)),
             _ => text
                 .parse()

@@ -71,7 +71,9 @@ impl Evaluator<'_> {
         }
 
         let field = |(key, item): (&String, &Json)| {
-            let item = Some(item).filter(|_| !key.starts_with(RESERVED_PREFIX))?;
+            if key.starts_with(RESERVED_PREFIX) {
+                return None;
+            }
             Some((key.clone(), self.evaluate(item)?))
         };
         fields

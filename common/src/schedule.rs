@@ -102,10 +102,8 @@ impl Schedule {
         let is_hourly = self.cron.0.hours.values().len() == 24;
         let instants = self.cron.times_of_day().flat_map(|(hour, minute)| {
             let time = zone.to_ambiguous_timestamp(day.at(hour as i8, minute as i8, 0, 0));
-            [
-                time.compatible().ok(),
-                time.later().ok().filter(|_| is_hourly),
-            ]
+            let repeated = if is_hourly { time.later().ok() } else { None };
+            [time.compatible().ok(), repeated]
         });
         instants.flatten().map(WallTime::from).collect()
     }

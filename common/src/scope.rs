@@ -157,9 +157,18 @@ impl ValueView {
         let Some(node) = &self.0 else { return true };
         let name = &*node.name;
         let has_prefix = node.name.starts_with(prefix);
-        (name < prefix || node.left.for_each_with_prefix(prefix, visit))
-            && (!has_prefix || visit(name, &node.value))
-            && (name > prefix && !has_prefix || node.right.for_each_with_prefix(prefix, visit))
+        if name >= prefix && !node.left.for_each_with_prefix(prefix, visit) {
+            return false;
+        }
+        if has_prefix && !visit(name, &node.value) {
+            return false;
+        }
+
+        let is_past_prefix = name > prefix && !has_prefix;
+        if is_past_prefix {
+            return true;
+        }
+        node.right.for_each_with_prefix(prefix, visit)
     }
 
     /// The entries added since `earlier`, in order of names; None if any of its entries was removed
@@ -306,7 +315,7 @@ impl Scope {
     pub fn only_artifacts(&self) -> Option<Arc<Scope>> {
         Scope::stack(
             self.overlay.artifacts(),
-            self.base.as_ref().and_then(|it| it.only_artifacts()),
+            self.base.as_ref().and_then(|base| base.only_artifacts()),
         )
     }
 
@@ -356,13 +365,11 @@ impl Scope {
 
     /// Calls `visit` with all values, the innermost first, until it returns false.
     pub fn for_each_while(&self, visit: &mut dyn FnMut(&Value) -> bool) {
-        if self
+        let goes_on = self
             .overlay
-            .for_each_with_prefix("", &mut |_, value| visit(value))
-        {
-            for base in self.base.iter() {
-                base.for_each_while(visit);
-            }
+            .for_each_with_prefix("", &mut |_, value| visit(value));
+        if goes_on && let Some(base) = &self.base {
+            base.for_each_while(visit);
         }
     }
 

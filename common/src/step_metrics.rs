@@ -382,9 +382,9 @@ impl<'a> MetricSource<'a> {
         let read = self
             .attempt
             .map_or(Ok(()), |attempt| read_log(attempt, &mut visit_text));
-        let time = self
-            .attempt
-            .map_or(WallTime(0), |it| it.started_at.plus(it.duration));
+        let time = self.attempt.map_or(WallTime(0), |attempt| {
+            attempt.started_at.plus(attempt.duration)
+        });
         for (name, last) in self.summary.iter().flat_map(|summary| &summary.metrics) {
             if !counts.contains_key(name) {
                 let index = last.count.saturating_sub(1);
@@ -540,7 +540,8 @@ mod tests {
     #[test]
     fn variables_name_a_metric_and_its_step() {
         let parse = |variable| {
-            MetricRecord::from_variable(variable, "hey", WallTime(1)).map(|it| it.to_string())
+            MetricRecord::from_variable(variable, "hey", WallTime(1))
+                .map(|record| record.to_string())
         };
         assert_eq!(
             parse("MAGNUS_TRACK_Spam_STEP_10").unwrap(),
@@ -585,13 +586,13 @@ mod tests {
         read(
             "log\t1\t7\té\t1\nlog\t2\t\té\t2\nlog\t3\t\ttorn\t1",
             &outputs,
-            &mut |it| {
+            &mut |point| {
                 found.push(format!(
                     "{}={} at {}, {}",
-                    it.name,
-                    it.json,
-                    it.position(),
-                    it.time.0
+                    point.name,
+                    point.json,
+                    point.position(),
+                    point.time.0
                 ));
             },
         );

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use serde_json::Value as Json;
 use thiserror::Error;
 
-use crate::artifact::{self, PathPattern};
+use crate::artifact::{self, PathPattern, PathPatternError};
 use crate::data::{self, DataRef, display_path};
 use crate::error::sanitize;
 use crate::large_value;
@@ -76,7 +76,10 @@ pub enum TemplateError {
     #[error("the step's placeholders read more than {} KiB", TEMPLATE_READ_BYTES_MAX >> 10)]
     ReadsTooMuch,
     #[error("the result `{result}` is invalid: {reason}")]
-    Pattern { result: String, reason: String },
+    Pattern {
+        result: String,
+        reason: PathPatternError,
+    },
 }
 
 impl<'a> TemplateValues<'a> {

@@ -61,7 +61,7 @@ impl Span {
     /// user may well mean days by a bare number.
     pub fn parse_with_unit(text: &str) -> Option<Self> {
         let has_unit = text.ends_with(|last: char| last.is_ascii_alphabetic());
-        Span::parse(text).filter(|_| has_unit)
+        if has_unit { Span::parse(text) } else { None }
     }
 
     /// Formats in the largest unit that leaves no remainder: `90s`, `2h`.

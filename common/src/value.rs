@@ -40,8 +40,10 @@ impl Value {
     pub fn infer(text: &str) -> Self {
         let json = text.trim_matches(JSON_WHITESPACE);
         let is_number = json.starts_with(|first: char| first == '-' || first.is_ascii_digit());
-        let exponent = json.split_once(['e', 'E']).filter(|_| is_number);
-        if exponent.is_some_and(|(_, power)| !power.starts_with(['+', '-'])) {
+        if is_number
+            && let Some((_, power)) = json.split_once(['e', 'E'])
+            && !power.starts_with(['+', '-'])
+        {
             return Value::text(text);
         }
         Value::parse(json).unwrap_or_else(|_| Value::text(text))

@@ -31,9 +31,9 @@ fn main() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let store = SegmentStore::new(SharedStore::open(&url)?, runtime.handle().clone());
 
-    let is_complete = |it: &&HistoryEntry| {
+    let is_complete = |entry: &&HistoryEntry| {
         matches!(
-            it.kind,
+            entry.kind,
             EntryKind::Archive {
                 lacks_output: false,
                 ..
@@ -57,11 +57,11 @@ fn main() -> anyhow::Result<()> {
     let entries = template.entries().collect::<Result<Vec<_>, _>>()?;
     let output = contents
         .iter()
-        .find(|it| it.run == entry.run && matches!(it.kind, EntryKind::Output(_)));
-    let output = output.map(|it| {
+        .find(|other| other.run == entry.run && matches!(other.kind, EntryKind::Output(_)));
+    let output = output.map(|entry| {
         store
-            .read(&segment, it.body.clone())
-            .map(|body| (&it.kind, body))
+            .read(&segment, entry.body.clone())
+            .map(|body| (&entry.kind, body))
     });
     let output = output.transpose()?;
 

@@ -35,6 +35,18 @@ pub enum InitialLog {
     Joining(JoiningMember),
 }
 
+impl InitialLog {
+    /// Waits for a cluster if necessary; `None` if the process is stopped first.
+    fn open(self) -> Result<Option<OpenLog>, DriverError> {
+        match self {
+            InitialLog::Open(log) => Ok(Some(*log)),
+            InitialLog::Joining(joining) => joining
+                .wait_for_cluster()
+                .map_err(|error| DriverError::Disk(error.to_string())),
+        }
+    }
+}
+
 pub struct CoordinatorConfig {
     pub initial_log: InitialLog,
     /// The other coordinators, with the directory of the log; None if this one is alone.
@@ -141,23 +153,8 @@ fn drive<L: WorkerTransport>(
     inputs: Receiver<DriverInput>,
     transport: L,
 ) -> Result<(), DriverError> {
-    let CoordinatorConfig {
-        initial_log,
-        peers,
-        election_timeout,
-        local_worker,
-        lost_after,
-        state_limit,
-        tasks,
-        run_sinks,
-    } = config;
-    let log = match initial_log {
-        InitialLog::Open(log) => *log,
-        InitialLog::Joining(joining) => match joining.wait_for_cluster() {
-            Ok(Some(log)) => log,
-            Ok(None) => return Ok(()),
-            Err(error) => return Err(DriverError::Disk(error.to_string())),
-        },
+    let Some(log) = config.initial_log.open()? else {
+        return Ok(());
     };
 
     let OpenLog {
@@ -173,37 +170,40 @@ fn drive<L: WorkerTransport>(
     // Hosts that start together must not campaign at the same time.
     let seed = now.boot.0 ^ owner.replica.0;
     // A local run's log starts with its submission; a daemon does not wait for one.
-    let waits_for_first_command = starts_with_command && local_worker.is_some();
-    let config = MemberConfig {
+    let waits_for_first_command = starts_with_command && config.local_worker.is_some();
+    let member_config = MemberConfig {
         replica: ReplicaConfig {
             id: owner.replica,
             seed,
             boot_nonce: seed,
         },
-        election_timeout: election_timeout.unwrap_or(ELECTION_TIMEOUT),
-        lost_after,
-        local_worker,
+        election_timeout: config.election_timeout.unwrap_or(ELECTION_TIMEOUT),
+        lost_after: config.lost_after,
+        local_worker: config.local_worker,
         snapshots: SnapshotPolicy::default(),
     };
-    let mut member = Member::new(config, recovered, state, now)
+    let mut member = Member::new(member_config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;
-    member.set_alerts_operator(run_sinks.destinations().default_notifier().is_some());
-    member.set_state_limit(state_limit);
+    let has_notifier = config.run_sinks.destinations().default_notifier().is_some();
+    member.set_alerts_operator(has_notifier);
+    member.set_state_limit(config.state_limit);
+
     let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
-    let alerts = AlertDispatcher::new(handle.clone(), run_sinks);
-    let peers = peers.map(|(roster, network, log)| {
+    let alerts = AlertDispatcher::new(handle.clone(), config.run_sinks);
+    let peers = config.peers.map(|(roster, network, log)| {
         roster.set_cluster(owner.cluster);
         Peers::new(roster, network, handle.clone(), log, owner.cluster)
     });
     let quarantine = handle.quarantine().clone();
     let access = handle.access().clone();
     let snapshots = SnapshotWriter::new(Box::new(snapshots), handle);
+
     let parts = DriverParts {
         member,
         access,
         disk,
         snapshots,
-        tasks,
+        tasks: config.tasks,
         alerts,
         quarantine,
         waits_for_first_command,

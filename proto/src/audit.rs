@@ -80,7 +80,9 @@ fn details(message: &DynamicMessage) -> AuditDetails {
                 let inner = details(inner).into_iter();
                 found.extend(inner.map(|(key, value)| (format!("{name}.{key}"), value)));
             }
-            None => _ = found.insert(name.into(), shorten(text(&field, value), VALUE_CHARS_MAX)),
+            None => {
+                found.insert(name.into(), shorten(text(&field, value), VALUE_CHARS_MAX));
+            }
         }
     }
     found
@@ -94,9 +96,13 @@ fn text(field: &FieldDescriptor, value: &Value) -> String {
             .take(VALUE_CHARS_MAX)
             .map(|byte| format!("{byte:02x}"))
             .collect(),
-        Value::List(items) => {
-            Vec::from_iter(items.iter().take(VALUE_CHARS_MAX).map(|it| text(field, it))).join(",")
-        }
+        Value::List(items) => Vec::from_iter(
+            items
+                .iter()
+                .take(VALUE_CHARS_MAX)
+                .map(|element| text(field, element)),
+        )
+        .join(","),
         Value::EnumNumber(number) => {
             let variant = field
                 .kind()

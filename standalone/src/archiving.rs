@@ -41,7 +41,8 @@ pub fn archive(
     let delivered = run_sinks::deliver(project, live.run());
     let summary = RunSummary::of(&manifest.record, &pipeline);
     history.add_to_index(&manifest)?;
-    let is_written = |name: &String| fs::metadata(segments.join(name)).is_ok_and(|it| it.len() > 0);
+    let is_written =
+        |name: &String| fs::metadata(segments.join(name)).is_ok_and(|metadata| metadata.len() > 0);
     let has_output = manifest.logs.iter().any(is_written);
     let lost_output = lost_output.or_else(|| match lost.load(Ordering::Relaxed) {
         0 => None,
@@ -106,7 +107,7 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
         if Stamp::Local.is_on(live.dir()) {
             // The owner may have delivered it already. An unreachable sink must not block other
             // runs.
-            _ = run_sinks::deliver(project, &run);
+            let _ = run_sinks::deliver(project, &run);
         }
         history.add_to_index(&archive.manifest)?;
         live.remove()?;

@@ -24,7 +24,7 @@ use dagmar_storage::credential_files::{
     SEARCHED_BYTES_MAX, has_credential_name, is_credential_text,
 };
 use dagmar_storage::files::{self, AtomicFile, Durability};
-use dagmar_storage::references::BlobUses;
+use dagmar_storage::references::{BlobUses, References};
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{ContentReader, changed_while_stored};
 use dagmar_storage::{BlobStore, BlobWriter, code_snapshot, hash};
@@ -34,7 +34,7 @@ use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
 use crate::backend::not_found;
-use crate::hash_only_files::{HashOnlyFiles, Omission, Omissions, StoredInputs};
+use crate::hash_only_files::{HashOnlyFile, HashOnlyFiles, Omission, Omissions, StoredInputs};
 use crate::live_directory::{self, RunPresence};
 use crate::stamp::Stamp;
 use crate::{Project, StandaloneBackend, archiving, download};
@@ -60,7 +60,7 @@ pub fn is_bundle(path: &Path) -> bool {
     let mut magic = [0; TAR_MAGIC.len()];
     path.is_file()
         && File::open(path)
-            .and_then(|it| it.read_exact_at(&mut magic, TAR_MAGIC_OFFSET))
+            .and_then(|file| file.read_exact_at(&mut magic, TAR_MAGIC_OFFSET))
             .is_ok()
         && magic == TAR_MAGIC
 }
@@ -121,32 +121,18 @@ fn write(
     let to_error = |error| Error::storage("write", target, &error);
     let file = AtomicFile::create(target).map_err(to_error)?;
     let mut tar = Builder::new(BufWriter::new(file.as_file()));
+
     let run = &newest.manifest.record.run_id;
-    let run_directory = directory.project.history().runs_dir().join(run.as_str());
     let earlier = newest.earlier_generations()?;
     let generations: Vec<&Archive> = earlier.iter().chain([newest]).collect();
     for archive in &generations {
-        let generation = archive.manifest.record.generation.to_string();
-        let from = run_directory.join(&generation);
-        let to = Path::new(RUNS).join(run.as_str()).join(&generation);
-        for name in file_names(&from)? {
-            let from = from.join(&name);
-            let to = to.join(&name);
-            let appended = if from.is_dir() {
-                tar.append_dir_all(to, from)
-            } else {
-                tar.append_path_with_name(from, to)
-            };
-            appended.map_err(to_error)?;
-        }
+        append_archive(&mut tar, &directory.project, run, archive, target)?;
     }
 
     if let Some(files) = files {
         let store = directory.catalog()?;
         let mut uses = BlobUses::collect(store, |references| {
-            generations
-                .iter()
-                .try_for_each(|it| blobs::follow_run(references, it.run_log()?))
+            follow_generations(references, &generations)
         })?;
         let (included, omissions) = append_inputs(
             &mut tar,
@@ -189,6 +175,38 @@ fn write(
     file.commit(Durability::Content).map(drop).map_err(to_error)
 }
 
+fn append_archive(
+    tar: &mut Builder<impl Write>,
+    project: &Project,
+    run: &RunId,
+    archive: &Archive,
+    target: &Path,
+) -> Result<(), Error> {
+    let generation = Path::new(run.as_str()).join(archive.manifest.record.generation.to_string());
+    let directory = project.history().runs_dir().join(&generation);
+    for name in file_names(&directory)? {
+        let from = directory.join(&name);
+        let to = Path::new(RUNS).join(&generation).join(&name);
+        let appended = if from.is_dir() {
+            tar.append_dir_all(to, from)
+        } else {
+            tar.append_path_with_name(from, to)
+        };
+        appended.map_err(|error| Error::storage("write", target, &error))?;
+    }
+    Ok(())
+}
+
+fn follow_generations(
+    references: &mut References<'_>,
+    generations: &[&Archive],
+) -> Result<(), Error> {
+    for archive in generations {
+        blobs::follow_run(references, archive.run_log()?)?;
+    }
+    Ok(())
+}
+
 /// Appends the files that a run has recorded only by hash, and removes the credential files of its
 /// snapshots and the omitted inputs from `uses`. Also returns the included inputs that no snapshot
 /// lists.
@@ -228,6 +246,44 @@ fn append_inputs(
         })?;
     }
 
+    let listed = add_snapshots(&mut inputs, store, roots, uses)?;
+
+    let stored: HashSet<Digest> = uses.contents().collect();
+    let others = BlobUses::collect(store, |references| {
+        references.skip_input_files();
+        follow_generations(references, generations)
+    })?;
+    let only_inputs = &stored - &others.contents().collect::<HashSet<Digest>>();
+
+    let is_secret = |path: &Path| exclusions.iter().any(|rules| rules.is_private(path));
+    let mut remaining_bytes = options.input_bytes_max;
+    let StoredInputs {
+        mut included,
+        omitted,
+    } = inputs.select_stored(&only_inputs, &mut remaining_bytes, is_secret);
+    uses.remove_files(&omitted);
+
+    let omissions = inputs.collect(
+        remaining_bytes,
+        |hash| stored.contains(&hash),
+        is_secret,
+        |file, opened| {
+            included.insert(file.path.clone());
+            append_input(tar, file, opened, target)
+        },
+    )?;
+    included.retain(|path| !listed.contains(path));
+    Ok((included, omissions))
+}
+
+/// Adds code snapshots to `inputs`, and removes their credential files from `uses`. Returns the
+/// paths that they list.
+fn add_snapshots(
+    inputs: &mut HashOnlyFiles<'_>,
+    store: &BlobStore,
+    roots: BTreeSet<Digest>,
+    uses: &mut BlobUses,
+) -> Result<HashSet<PathBuf>, Error> {
     // Steps that run in copies get the credential files that git tracks.
     let mut credentials = HashSet::new();
     let mut public = HashSet::new();
@@ -250,46 +306,28 @@ fn append_inputs(
             }
         }
     }
+
     uses.remove_files(&(&credentials - &public));
+    Ok(listed)
+}
 
-    let stored: HashSet<Digest> = uses.contents().collect();
-    let is_secret = |path: &Path| exclusions.iter().any(|it| it.is_private(path));
-    let others = BlobUses::collect(store, |references| {
-        references.skip_input_files();
-        generations
-            .iter()
-            .try_for_each(|it| blobs::follow_run(references, it.run_log()?))
-    })?;
-    let only_inputs = &stored - &others.contents().collect::<HashSet<Digest>>();
-    let mut remaining_bytes = options.input_bytes_max;
-    let StoredInputs {
-        mut included,
-        omitted,
-    } = inputs.select_stored(&only_inputs, &mut remaining_bytes, is_secret);
-    uses.remove_files(&omitted);
-    let omissions = inputs.collect(
-        remaining_bytes,
-        |hash| stored.contains(&hash),
-        is_secret,
-        |file, opened| {
-            included.insert(file.path.clone());
-            let name = Path::new(BLOBS).join(file.hash.to_string());
-            let appended = tar.append_data(&mut header(file.size), name, (&opened).take(file.size));
+fn append_input(
+    tar: &mut Builder<impl Write>,
+    file: &HashOnlyFile,
+    mut opened: File,
+    target: &Path,
+) -> Result<(), Error> {
+    let to_error = |error| Error::storage("write", target, &error);
+    let name = Path::new(BLOBS).join(file.hash.to_string());
+    tar.append_data(&mut header(file.size), name, (&opened).take(file.size))
+        .map_err(to_error)?;
 
-            // The file was hashed before it was copied.
-            let copied = appended
-                .and_then(|()| (&opened).rewind())
-                .and_then(|()| hash(&opened));
-            let copied = copied.map_err(|error| Error::storage("write", target, &error))?;
-            if copied == file.hash {
-                Ok(())
-            } else {
-                Err(changed_while_stored(&file.path))
-            }
-        },
-    )?;
-    included.retain(|path| !listed.contains(path));
-    Ok((included, omissions))
+    // The file was hashed before it was copied.
+    opened.rewind().map_err(to_error)?;
+    if hash(&opened).map_err(to_error)? != file.hash {
+        return Err(changed_while_stored(&file.path));
+    }
+    Ok(())
 }
 
 /// The files in copies of the project that are credentials only by their content. They cannot be
@@ -297,7 +335,7 @@ fn append_inputs(
 fn files_with_keys(store: &BlobStore, generations: &[&Archive]) -> BTreeSet<PathBuf> {
     let roots = generations
         .iter()
-        .filter_map(|it| it.manifest.record.context.code_snapshot);
+        .filter_map(|generation| generation.manifest.record.context.code_snapshot);
     let mut reader = ContentReader::new(store);
     let mut paths = BTreeSet::new();
     for root in BTreeSet::from_iter(roots) {
@@ -362,7 +400,9 @@ fn append_blobs(
             continue;
         }
         match reader.read(&file) {
-            Err(error) if error.code == Code::NotFound => _ = missing.insert(file.hash),
+            Err(error) if error.code == Code::NotFound => {
+                missing.insert(file.hash);
+            }
             bytes => {
                 let appended =
                     tar.append_data(&mut header(file.size), name(file.hash), &bytes?[..]);
@@ -589,7 +629,9 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
         check_same_run(run, &from, &to)?;
     }
 
-    if let Some(archive) = Archive::newest(&history, run)?.filter(|_| has_new) {
+    if let Some(archive) = Archive::newest(&history, run)?
+        && has_new
+    {
         files::sync_all(&[run_directory, history.runs_dir()])?;
         history.add_to_index(&archive.manifest)?;
     }

@@ -167,12 +167,14 @@ impl Walk<'_> {
             for (_, next) in section
                 .edges(node)
                 .iter()
-                .filter(|it| it.0 != EdgeKind::OnFailure)
+                .filter(|(kind, _)| *kind != EdgeKind::OnFailure)
             {
                 let (edges, joined) = &mut incoming[next.0 as usize];
-                *edges = *edges + 1;
+                *edges += 1;
                 *joined = join(joined, &view);
-                ready.extend((*edges == section.incoming(next)).then_some(next));
+                if *edges == section.incoming(next) {
+                    ready.push(next);
+                }
             }
         }
 
@@ -181,7 +183,10 @@ impl Walk<'_> {
             let edges = incoming[node.0 as usize].0;
             0 < edges && edges < section.incoming(node) && !section.kind(node).is_terminal()
         };
-        result.filter(|_| !section.nodes().any(is_waiting))
+        if section.nodes().any(is_waiting) {
+            return None;
+        }
+        result
     }
 
     /// The outputs of a node that sees `view`.
@@ -189,7 +194,8 @@ impl Walk<'_> {
         let graph = self.graph;
         let condition = graph.condition(frame.section, node);
         // A finalizer is given the state of the run.
-        let view = view.filter(|_| condition.is_none_or(|it| it.finalizer.is_none()));
+        let is_finalizer = condition.is_some_and(|condition| condition.finalizer.is_some());
+        let view = if is_finalizer { None } else { view };
         let scope = view.map(|overlay| Scope {
             overlay,
             base: Some(frame.scope.clone()),
@@ -198,9 +204,9 @@ impl Walk<'_> {
             NodeKind::Stub | NodeKind::Success => Some(Vec::new()),
             NodeKind::Fail | NodeKind::Wait(_) => None,
             NodeKind::Task(task) => self.task(frame, node, task.0 as usize, scope),
-            NodeKind::Composite(it) => self.composite(frame, graph.composite(it), scope?),
+            NodeKind::Composite(number) => self.composite(frame, graph.composite(number), scope?),
         };
-        outputs.filter(|_| condition.is_none())
+        if condition.is_some() { None } else { outputs }
     }
 
     fn task(
@@ -326,7 +332,9 @@ impl Walk<'_> {
         let mut returns = Vec::new();
         inputs.for_each(&mut |name, rank, value| {
             let is_list = rank & 1 == 1 && value.raw_json().starts_with('[');
-            returns.extend(is_list.then(|| Return::named(name)));
+            if is_list {
+                returns.push(Return::named(name));
+            }
         });
         (inputs, returns)
     }
@@ -341,12 +349,12 @@ impl Walk<'_> {
                 let values = |(index, item): (usize, &str)| {
                     let index = index.to_string();
                     let number = index_as.as_deref().map(|name| (name, index.as_str()));
-                    items
-                        .bindings(item)
-                        .chain(number)
-                        .fold(ValueView::default(), |view, it| {
-                            view.with(&it.0.into(), Rank::MAX, Value::from_raw_json(it.1))
-                        })
+                    items.bindings(item).chain(number).fold(
+                        ValueView::default(),
+                        |view, (name, json)| {
+                            view.with(&name.into(), Rank::MAX, Value::from_raw_json(json))
+                        },
+                    )
                 };
                 Some(json_list::items(&list).enumerate().map(values).collect())
             }
@@ -354,7 +362,7 @@ impl Walk<'_> {
                 Some(vec![ValueView::default(); branches.len()])
             }
             CompositeMode::Nested { arguments, .. } => Some(vec![
-                StepArgument::resolve_all(arguments, &|it| scope.get(it).cloned()).ok()?,
+                StepArgument::resolve_all(arguments, &|name| scope.get(name).cloned()).ok()?,
             ]),
             CompositeMode::Dynamic { .. }
             | CompositeMode::Conditional { .. }
@@ -412,9 +420,17 @@ impl Walk<'_> {
             for node in section.nodes() {
                 match section.kind(node) {
                     NodeKind::Task(task) => {
-                        names.extend(self.graph.task(task).returns.iter().map(|it| &*it.name));
+                        names.extend(
+                            self.graph
+                                .task(task)
+                                .returns
+                                .iter()
+                                .map(|returned| &*returned.name),
+                        );
                     }
-                    NodeKind::Composite(it) => sections.extend(self.graph.composite(it).sections()),
+                    NodeKind::Composite(inner) => {
+                        sections.extend(self.graph.composite(inner).sections())
+                    }
                     _ => {}
                 }
             }

@@ -145,7 +145,7 @@ impl DevCluster {
         let leader = manifest
             .coordinators
             .iter()
-            .find(|it| it.leads && name == "leader");
+            .find(|coordinator| coordinator.leads && name == "leader");
         let process = leader.map_or_else(|| manifest.process(name), Ok)?;
         self.signal(process, signal);
 
@@ -177,8 +177,8 @@ impl DevCluster {
             .coordinators
             .iter_mut()
             .chain(&mut manifest.workers);
-        for it in processes.filter(|it| it.name == name) {
-            *it = restarted.clone();
+        for process in processes.filter(|process| process.name == name) {
+            *process = restarted.clone();
         }
         self.write_manifest(&manifest)?;
         Ok(restarted)
@@ -403,7 +403,11 @@ impl DevCluster {
         let client = manifest.connect()?;
         let start = Instant::now();
         let leader = loop {
-            if let Some(leader) = client.members()?.into_iter().find(|it| it.is_leader) {
+            if let Some(leader) = client
+                .members()?
+                .into_iter()
+                .find(|member| member.is_leader)
+            {
                 break leader.address;
             }
             if start.elapsed() > READY_TIMEOUT {
@@ -414,8 +418,8 @@ impl DevCluster {
             }
             std::thread::sleep(LEADER_POLL_INTERVAL);
         };
-        for it in manifest.coordinators.iter_mut() {
-            it.leads = it.address == leader;
+        for coordinator in &mut manifest.coordinators {
+            coordinator.leads = coordinator.address == leader;
         }
         self.write_manifest(manifest)
     }
@@ -452,7 +456,7 @@ impl StartedCluster {
             ..
         } = self;
         let names: Vec<_> = (1..=addresses.len())
-            .map(|it| format!("coordinator-{it}"))
+            .map(|number| format!("coordinator-{number}"))
             .collect();
         if names.len() > 1 {
             cluster.create_shared_state(&names)?;
@@ -518,12 +522,13 @@ fn allocate_addresses(previous: DevManifest, count: usize) -> Result<Vec<String>
     let mut all: Vec<_> = previous
         .coordinators
         .into_iter()
-        .map(|it| it.address)
+        .map(|coordinator| coordinator.address)
         .take(count)
         .collect();
     let mut listeners = Vec::new();
     while all.len() < count {
-        let free = TcpListener::bind("127.0.0.1:0").and_then(|it| Ok((it.local_addr()?, it)));
+        let free = TcpListener::bind("127.0.0.1:0")
+            .and_then(|listener| Ok((listener.local_addr()?, listener)));
         let (address, listener) = free.map_err(|error| {
             Error::new(Code::Unreachable, "cannot find a free port").with_detail(error.to_string())
         })?;

@@ -8,23 +8,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::IntoIter;
-use dagmar_api::{RunLogEntries, RunService};
+use dagmar_api::{RunLog, RunLogEntries, RunService};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId, check_run_id};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::{LogFragment, LogQuery, LogText};
-use dagmar_common::record::{RunLogEntry, RunStatus, Submission, display};
+use dagmar_common::record::{RunLogEntry, RunRecord, RunStatus, Submission, display};
 use dagmar_common::time::WallTime;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
 use dagmar_runs::history::segment::EntryKind;
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::{RunHistory, WorkingTree as _, blobs};
+use dagmar_storage::BlobStore;
 use dagmar_submission::{Origin, OwnRecord};
 use dagmar_worker::logs::segments::LogStore;
 
 use crate::exported::ExportStore;
 use crate::stamp::Stamp;
-use crate::{StandaloneBackend, logs};
+use crate::{Project, StandaloneBackend, logs};
 
 /// Imports an ended run of a cluster. A run that is the caller's there is the caller's here too.
 pub fn import_run(
@@ -50,9 +51,50 @@ pub(crate) fn ended_run(
     run: &RunId,
 ) -> Result<Archive, Error> {
     let project = &directory.project;
-    let mut run_log = source.run_log(run)?;
+    let run_log = source.run_log(run)?;
     let record = run_log.record.clone();
+    check_importable(&record, run)?;
 
+    project.prepare()?;
+    let history = project.history();
+    let archive_dir = history
+        .run_directory(run)?
+        .join(record.generation.to_string());
+    let is_new = !archive_dir.exists();
+    let lost_logs = if is_new {
+        write_archive(source, project, run, run_log)?
+    } else {
+        0
+    };
+
+    let Some(archive) = Archive::newest(&history, run)? else {
+        return Err(Error::new(
+            Code::Internal,
+            format!("{run} was not archived"),
+        ));
+    };
+    let local = &archive.manifest.record;
+    if local.generation != record.generation || local.submitted_at != record.submitted_at {
+        let message =
+            format!("a different run named {run} already exists, or {run} was retried locally");
+        return Err(Error::new(Code::RunIdTaken, message).with_help(format!("dagmar show {run}")));
+    }
+
+    download_blobs(source, directory.catalog()?, &archive)?;
+    if is_new {
+        history.add_to_index(&archive.manifest)?;
+    }
+
+    if lost_logs > 0 {
+        let attempts = display::format_count(lost_logs, "attempt");
+        directory.notices.warn(format!(
+            "the logs of {attempts} are no longer on the cluster"
+        ));
+    }
+    Ok(archive)
+}
+
+fn check_importable(record: &RunRecord, run: &RunId) -> Result<(), Error> {
     // The id becomes a path.
     if record.run_id != *run {
         return Err(Error::new(
@@ -68,90 +110,80 @@ pub(crate) fn ended_run(
                 .with_help(format!("dagmar cancel {run}    ends the run")),
         );
     }
+    Ok(())
+}
 
-    project.prepare()?;
+/// Archives a run with the output of its steps. Returns the number of attempts whose output is lost.
+fn write_archive(
+    source: &dyn RunService,
+    project: &Project,
+    run: &RunId,
+    mut run_log: RunLog,
+) -> Result<u64, Error> {
     let history = project.history();
-    let lost = Arc::<AtomicU64>::default();
-    let archive_dir = history
-        .run_directory(run)?
-        .join(record.generation.to_string());
-    let is_new = !archive_dir.exists();
-    if is_new {
-        Stamp::Own.remove_from(&history.run_directory(run)?)?;
-        let staging = project
-            .live()
-            .join(format!(".fetched-{}", std::process::id()));
-        let segments = LogStore::open(&staging);
-        let segments = segments.map_err(|error| Error::storage("create", &staging, &error))?;
-        let query = LogQuery {
-            include_metrics: true,
-            ..LogQuery::default()
-        };
-        let output = OutputCopier {
-            fragments: source.logs(run, query)?.into_iter().peekable(),
-            segments,
-            attempts: 0,
-            lost: lost.clone(),
-            local: Archive::newest(&history, run)?
-                .map(LocalOutput::read)
-                .transpose()?
-                .unwrap_or_default(),
-        };
-        run_log.entries = with_local_locations(run_log.entries, output);
-        let pipeline = &record.context.pipeline_file;
-        let extras = ArchiveExtras {
-            pipeline,
-            logs: Some(&staging),
-        };
-        let written = archive::write(&history, run_log, extras);
-        let _ = fs::remove_dir_all(&staging);
-        written?;
-    }
+    Stamp::Own.remove_from(&history.run_directory(run)?)?;
 
-    let Some(archive) = Archive::newest(&history, run)? else {
-        return Err(Error::new(
-            Code::Internal,
-            format!("{run} was not archived"),
-        ));
+    let staging = project
+        .live()
+        .join(format!(".fetched-{}", std::process::id()));
+    let segments =
+        LogStore::open(&staging).map_err(|error| Error::storage("create", &staging, &error))?;
+    let query = LogQuery {
+        include_metrics: true,
+        ..LogQuery::default()
     };
+    let lost = Arc::<AtomicU64>::default();
+    let output = OutputCopier {
+        fragments: source.logs(run, query)?.into_iter().peekable(),
+        segments,
+        attempts: 0,
+        lost: lost.clone(),
+        local: Archive::newest(&history, run)?
+            .map(LocalOutput::read)
+            .transpose()?
+            .unwrap_or_default(),
+    };
+    run_log.entries = with_local_locations(run_log.entries, output);
 
-    let local_record = &archive.manifest.record;
-    if (local_record.generation, local_record.submitted_at)
-        != (record.generation, record.submitted_at)
-    {
-        let message =
-            format!("a different run named {run} already exists, or {run} was retried locally");
-        return Err(Error::new(Code::RunIdTaken, message).with_help(format!("dagmar show {run}")));
-    }
+    let pipeline = run_log.record.context.pipeline_file.clone();
+    let extras = ArchiveExtras {
+        pipeline: &pipeline,
+        logs: Some(&staging),
+    };
+    let written = archive::write(&history, run_log, extras);
+    let _ = fs::remove_dir_all(&staging);
+    written?;
+    Ok(lost.load(Ordering::Relaxed))
+}
 
-    let store = directory.catalog()?;
+/// If blobs are missing, the error lists the results that are lost.
+fn download_blobs(
+    source: &dyn RunService,
+    store: &BlobStore,
+    archive: &Archive,
+) -> Result<(), Error> {
     let fetch = |blobs: &[Digest]| source.download_blobs(blobs, store);
-    blobs::download(store, &fetch, &|it| {
-        blobs::follow_run(it, archive.run_log()?)
-    })
-    .map_err(|error| {
-        let is_missing =
-            |it: &Error| matches!(it.code, Code::NotFound | Code::Damaged | Code::FilesMissing);
-        let is_lost =
-            |blob| !store.contains(blob) && fetch(&[blob]).is_err_and(|error| is_missing(&error));
-        let lost = if is_missing(&error) {
-            lost_results(&archive, store, &is_lost)
-        } else {
-            Vec::new()
-        };
-        lost.into_iter().fold(error, Error::with_detail)
-    })?;
-    if is_new {
-        history.add_to_index(&archive.manifest)?;
-    }
+    let downloaded = blobs::download(store, &fetch, &|references| {
+        blobs::follow_run(references, archive.run_log()?)
+    });
 
-    if let lost @ 1.. = lost.load(Ordering::Relaxed) {
-        let attempts = display::format_count(lost, "attempt");
-        directory.notices.warn(format!(
-            "the logs of {attempts} are no longer on the cluster"
-        ));
+    match downloaded {
+        Err(error) if is_missing(&error) => {
+            let is_lost = |blob| {
+                !store.contains(blob) && fetch(&[blob]).is_err_and(|error| is_missing(&error))
+            };
+            let lost = lost_results(archive, store, &is_lost);
+            Err(lost.into_iter().fold(error, Error::with_detail))
+        }
+        other => other,
     }
-    Ok(archive)
+}
+
+fn is_missing(error: &Error) -> bool {
+    matches!(
+        error.code,
+        Code::NotFound | Code::Damaged | Code::FilesMissing
+    )
 }
 
 /// Copies the code snapshot and the inputs of a run of one step.
@@ -187,7 +219,9 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
         for entry in segments.contents(&segment)? {
             match entry.kind {
                 EntryKind::Archive { .. } => archives.push((segment.clone(), entry)),
-                EntryKind::Removal(_) => _ = removals.insert(entry.run, entry.generation),
+                EntryKind::Removal(_) => {
+                    removals.insert(entry.run, entry.generation);
+                }
                 EntryKind::Output(_) | EntryKind::OutputComplete => {}
             }
         }
@@ -215,7 +249,8 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
             ));
         }
 
-        store.download_referenced(&|it| blobs::follow_run(it, archive.run_log()?))?;
+        store
+            .download_referenced(&|references| blobs::follow_run(references, archive.run_log()?))?;
         Stamp::Own.remove_from(&history.run_directory(&run)?)?;
         history.add_to_index(&archive::copy_into(&history, &archive)?)?;
         new.extend(newest.is_none().then_some(run));
@@ -248,9 +283,9 @@ impl LocalOutput {
                 continue;
             };
             let attempts = node.attempts.iter();
-            locations.extend(
-                attempts.filter_map(|it| Some(((node.path.clone(), it.started_at), it.log?))),
-            );
+            locations.extend(attempts.filter_map(|attempt| {
+                Some(((node.path.clone(), attempt.started_at), attempt.log?))
+            }));
         }
 
         Ok(LocalOutput {

@@ -43,8 +43,8 @@ use dagmar_worker_core::WorkerIdentity;
 use super::corruption;
 use super::live_directory::{self, LOG};
 use crate::exported::ExportStore;
-use crate::interrupted;
 use crate::project::{CATALOG, MUTEXES, lock_directories};
+use crate::{interrupted, python_path};
 
 /// How long the end of a run waits for a notifier that does not respond.
 const ALERT_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,6 +66,13 @@ pub struct EmbeddedConfig {
     pub share: Option<ProcessShare>,
     /// From which Python steps import project modules. None: from the files on disk.
     pub snapshot: Option<InPlaceSnapshot>,
+}
+
+impl EmbeddedConfig {
+    /// Shared by all runs: this run's directory is `.dagmar/live/RUN`.
+    fn state_dir(&self) -> &Path {
+        self.directory.ancestors().nth(2).unwrap_or(&self.directory)
+    }
 }
 
 /// This process's share of a run in which each step has its own process.
@@ -156,73 +163,21 @@ impl EmbeddedCluster {
 
     pub fn open(settings: &EmbeddedConfig, mode: OpenMode) -> Result<EmbeddedCluster, Error> {
         let (handle, inputs) = DriverHandle::new();
-        let directory = settings.directory.join(LOG);
-        let log = match mode {
-            OpenMode::New => OpenLog::create(&directory),
-            OpenMode::Resume | OpenMode::Cancel => {
-                interrupted::check_records(&settings.directory)?;
-                OpenLog::open(&directory)
-            }
-        };
-
-        let mut log =
-            log.map_err(|error| corruption::open_log_error(&settings.directory, &error))?;
-        log.starts_with_command |= mode == OpenMode::Cancel;
+        let log = open_log(&settings.directory, mode)?;
         let identity = identity(&log, live_directory::jobs(&settings.directory));
         let cpus = identity.cpu_millis / 1_000;
         let incarnation = identity.incarnation.number;
         tracing::debug!(?mode, cpus, incarnation, "starting the embedded cluster");
 
-        // The supervisor re-executes this binary, so it does not inherit this process's memory.
-        let mut config =
-            ExecutorConfig::in_place(settings.directory.clone(), settings.project.clone());
-        // Shared by all runs: this run's directory is `.dagmar/live/RUN`.
-        let state = settings
-            .directory
-            .ancestors()
-            .nth(2)
-            .unwrap_or(&settings.directory);
-        if let Some(working_tree) = &settings.working_tree
-            && let Some(path) = crate::python_path::redirected(working_tree, &settings.project)
-        {
-            config
-                .environment
-                .retain(|(name, _)| name != crate::python_path::VARIABLE);
-            config
-                .environment
-                .push((crate::python_path::VARIABLE.into(), path));
-        }
-
-        if settings.share.is_none() {
-            config.shared_python = shared_library_dir(&config.environment);
-        }
-        let mutexes = state.join(MUTEXES);
-        config.mutexes = Some(mutexes.clone());
-        config.terminal = live_directory::terminal(&settings.directory);
-        let waker = handle.clone();
-        let wake = move || {
-            // Waking fails only if the driver has stopped.
-            let _ = waker.wake();
-        };
+        let mutexes = settings.state_dir().join(MUTEXES);
         let blockers = Blockers::default();
-        let stages = match &settings.share {
-            None => stages_in_place(settings, state, blockers.clone()),
-            Some(ProcessShare { store, secrets, .. }) => {
-                config.hide(&secrets.hidden);
-                let remote = Box::new(store.clone());
-                let storage = StorageSettings::single_user();
-                Stages::isolated(&settings.directory, remote, storage)?
-            }
-        };
-
+        let config = executor_config(settings, &mutexes);
+        let stages = stages(settings, blockers.clone())?;
         let blobs = stages.blob_source();
-        let driver = WorkerDriver::start_local(identity.clone(), config, stages, wake);
-        let driver = driver.map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => corruption::records_error(&settings.directory, &error),
-            _ => cannot_start("start the supervisor process", &error),
-        })?;
+        let driver = start_worker(settings, identity.clone(), config, stages, handle.clone())?;
         let segments = driver.logs().clone();
         let held = driver.held_fences();
+
         let (sender, notices) = unbounded();
         let alerts = LocalAlerts::new(sender.clone());
         let alert_mode = match settings.share {
@@ -328,8 +283,70 @@ impl EmbeddedCluster {
     }
 }
 
-/// The stages of a run that shares its project and its `state` directory with other runs.
-fn stages_in_place(settings: &EmbeddedConfig, state: &Path, blockers: Blockers) -> Stages {
+fn open_log(live_dir: &Path, mode: OpenMode) -> Result<OpenLog, Error> {
+    let directory = live_dir.join(LOG);
+    let log = match mode {
+        OpenMode::New => OpenLog::create(&directory),
+        OpenMode::Resume | OpenMode::Cancel => {
+            interrupted::check_records(live_dir)?;
+            OpenLog::open(&directory)
+        }
+    };
+
+    let mut log = log.map_err(|error| corruption::open_log_error(live_dir, &error))?;
+    log.starts_with_command |= mode == OpenMode::Cancel;
+    Ok(log)
+}
+
+fn executor_config(settings: &EmbeddedConfig, mutexes: &Path) -> ExecutorConfig {
+    // The supervisor re-executes this binary, so it does not inherit this process's memory.
+    let mut config = ExecutorConfig::in_place(settings.directory.clone(), settings.project.clone());
+    config.mutexes = Some(mutexes.to_owned());
+    config.terminal = live_directory::terminal(&settings.directory);
+
+    if let Some(working_tree) = &settings.working_tree
+        && let Some(path) = python_path::redirected(working_tree, &settings.project)
+    {
+        let environment = &mut config.environment;
+        environment.retain(|(name, _)| name != python_path::VARIABLE);
+        environment.push((python_path::VARIABLE.into(), path));
+    }
+
+    match &settings.share {
+        None => config.shared_python = shared_library_dir(&config.environment),
+        Some(share) => config.hide(&share.secrets.hidden),
+    }
+    config
+}
+
+fn start_worker(
+    settings: &EmbeddedConfig,
+    identity: WorkerIdentity,
+    config: ExecutorConfig,
+    stages: Stages,
+    waker: DriverHandle,
+) -> Result<WorkerDriver, Error> {
+    let wake = move || {
+        // Waking fails only if the driver has stopped.
+        let _ = waker.wake();
+    };
+    WorkerDriver::start_local(identity, config, stages, wake).map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => corruption::records_error(&settings.directory, &error),
+        _ => cannot_start("start the supervisor process", &error),
+    })
+}
+
+fn stages(settings: &EmbeddedConfig, blockers: Blockers) -> Result<Stages, Error> {
+    let Some(share) = &settings.share else {
+        return Ok(stages_in_place(settings, blockers));
+    };
+    let remote = Box::new(share.store.clone());
+    Stages::isolated(&settings.directory, remote, StorageSettings::single_user())
+}
+
+/// The stages of a run that shares its project and its state directory with other runs.
+fn stages_in_place(settings: &EmbeddedConfig, blockers: Blockers) -> Stages {
+    let state = settings.state_dir();
     let workspaces = settings.directory.join(WORKSPACES);
     let blobs = state.join(CATALOG);
     let mut stages = Stages::in_place(&settings.project, &workspaces, &blobs);

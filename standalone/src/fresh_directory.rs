@@ -130,8 +130,10 @@ fn copy_credentials(working_tree: &Path, directory: &Path, path: &Path) -> Resul
 
     // A link to a directory could lead in a circle.
     let entries = fs::read_dir(&from).into_iter().flatten().flatten();
-    let mut entries = entries.filter(|it| !(it.path().is_symlink() && it.path().is_dir()));
-    entries.try_for_each(|it| copy_credentials(working_tree, directory, &path.join(it.file_name())))
+    let mut entries = entries.filter(|entry| !(entry.path().is_symlink() && entry.path().is_dir()));
+    entries.try_for_each(|entry| {
+        copy_credentials(working_tree, directory, &path.join(entry.file_name()))
+    })
 }
 
 /// Creates the parents of a path in the canonical `directory`. The path may come from an imported

@@ -93,18 +93,17 @@ pub struct HashOnlyFiles<'a> {
 
 impl<'a> HashOnlyFiles<'a> {
     pub fn new(root: &'a Path, store: &'a BlobStore, external: &'a [PathBuf]) -> Self {
-        let (files, produced, visited, modules, stored_modules, omissions) = Default::default();
         HashOnlyFiles {
             root,
             store,
             may_read_working_tree: true,
             external,
-            files,
-            produced,
-            visited,
-            modules,
-            stored_modules,
-            omissions,
+            files: Default::default(),
+            produced: Default::default(),
+            visited: Default::default(),
+            modules: Default::default(),
+            stored_modules: Default::default(),
+            omissions: Default::default(),
         }
     }
 
@@ -117,7 +116,8 @@ impl<'a> HashOnlyFiles<'a> {
         let stored = snapshot
             .files()
             .filter(|(_, content)| content.is_available());
-        let modules = stored.filter(|(path, _)| path.extension().is_some_and(|it| it == "py"));
+        let modules =
+            stored.filter(|(path, _)| path.extension().is_some_and(|extension| extension == "py"));
         self.stored_modules
             .extend(modules.map(|(path, _)| path.to_owned()));
         for (path, content) in snapshot
@@ -147,8 +147,8 @@ impl<'a> HashOnlyFiles<'a> {
                 .shared_inputs
                 .is_some_and(|shared| self.visited.insert(shared))
             {
-                for it in trace.load_shared_inputs(self.store)?.0.iter() {
-                    self.add_input(it);
+                for input in trace.load_shared_inputs(self.store)?.0.iter() {
+                    self.add_input(input);
                 }
             }
             Ok(())

@@ -230,11 +230,11 @@ pub fn runs_with_checkpoints(project: &Project) -> Vec<RunId> {
     let directories = [project.live(), project.state_dir().join(CHECKPOINTS)];
     let entries = directories
         .into_iter()
-        .filter_map(|it| fs::read_dir(it).ok())
+        .filter_map(|directory| fs::read_dir(directory).ok())
         .flatten();
     entries
         .flatten()
-        .filter_map(|it| check_run_id(it.file_name().to_str()?).ok())
+        .filter_map(|entry| check_run_id(entry.file_name().to_str()?).ok())
         .collect()
 }
 
@@ -244,7 +244,7 @@ pub fn checkpoint_listings(project: &Project, run: &RunId) -> Vec<(Digest, Diges
     let live = project.live_dir(run).join(CHECKPOINTS);
     let files = [ended, live]
         .into_iter()
-        .filter_map(|it| fs::read_dir(it).ok());
+        .filter_map(|directory| fs::read_dir(directory).ok());
     let read = |file: fs::DirEntry| {
         let list = Digest::from_hex(&fs::read_to_string(file.path()).ok()?);
         Digest::from_hex(file.file_name().to_str()?).zip(list)

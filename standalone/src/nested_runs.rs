@@ -83,7 +83,11 @@ pub fn check_pools(project: &Project, graph: &graph::Graph) -> Result<(), Error>
     let holder = enclosing.trial.rsplit_once(':').map(|(step, _)| step);
     let is_held_by_enclosing = |pool: &PoolId| {
         let occupancy = pool_locks::occupancy(&project.mutexes(), pool);
-        occupancy.size == Some(1) && occupancy.holders.iter().any(|it| Some(&**it) == holder)
+        occupancy.size == Some(1)
+            && occupancy
+                .holders
+                .iter()
+                .any(|trial| Some(&**trial) == holder)
     };
     let Some(pool) = required.into_iter().find(is_held_by_enclosing) else {
         return Ok(());
@@ -116,11 +120,11 @@ pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
         let is_enabled = |node| {
             graph
                 .condition(number, node)
-                .is_none_or(|it| it.when.is_some())
+                .is_none_or(|condition| condition.when.is_some())
         };
 
         let starts_child =
-            |node| matches!(section.kind(node), NodeKind::Wait(it) if is_child(graph.wait(it)));
+            |node| matches!(section.kind(node), NodeKind::Wait(wait) if is_child(graph.wait(wait)));
         if let Some(node) = section
             .nodes()
             .find(|node| starts_child(*node) && is_enabled(*node))

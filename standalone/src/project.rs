@@ -140,7 +140,7 @@ impl Project {
             .map(|run| LocalLogStore::watermark(&run.join(live_directory::LOG)));
         let generations = entries(self.history().runs_dir()).flat_map(entries);
         let manifest = generations
-            .map(|it| it.join(MANIFEST_FILE))
+            .map(|generation| generation.join(MANIFEST_FILE))
             .find(|file| file.is_file());
         logs.chain(manifest)
     }

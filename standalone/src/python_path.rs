@@ -11,12 +11,13 @@ pub(crate) const VARIABLE: &str = "PYTHONPATH";
 pub(crate) fn redirected(working_tree: &Path, directory: &Path) -> Option<OsString> {
     let working_tree = working_tree.canonicalize().ok()?;
     let counterpart = |path: &Path| {
+        if !path.is_absolute() {
+            return None;
+        }
         let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let relative = resolved
-            .strip_prefix(&working_tree)
-            .ok()
-            .filter(|_| path.is_absolute())?;
-        Some(directory.join(relative).components().collect::<PathBuf>()).filter(|it| it.is_dir())
+        let relative = resolved.strip_prefix(&working_tree).ok()?;
+        let copy: PathBuf = directory.join(relative).components().collect();
+        copy.is_dir().then_some(copy)
     };
 
     let inherited = paths_in(VARIABLE);
@@ -25,7 +26,10 @@ pub(crate) fn redirected(working_tree: &Path, directory: &Path) -> Option<OsStri
         .map(|path| counterpart(path).unwrap_or_else(|| path.clone()))
         .collect();
     paths.extend(editable_dirs().iter().filter_map(|path| counterpart(path)));
-    env::join_paths(&paths).ok().filter(|_| paths != inherited)
+    if paths == inherited {
+        return None;
+    }
+    env::join_paths(&paths).ok()
 }
 
 /// The source directories of the editable packages of the first Python in `PATH`.

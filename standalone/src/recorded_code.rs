@@ -105,7 +105,7 @@ impl RecordedCode {
             let mut pause = CHECK_INTERVAL_MIN;
             while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 let mut checker = shared.lock().unwrap_or_else(PoisonError::into_inner);
-                let Some(checker) = checker.as_mut().filter(|it| !it.has_changed) else {
+                let Some(checker) = checker.as_mut().filter(|checker| !checker.has_changed) else {
                     return;
                 };
                 checker.load_baseline();
@@ -228,9 +228,10 @@ impl Checker {
         graph: Bytes,
         context: RunContext,
     ) -> Option<Checker> {
-        context
-            .in_place_snapshot
-            .filter(|_| runs_in_working_tree(&context))?;
+        if context.in_place_snapshot.is_none() || !runs_in_working_tree(&context) {
+            return None;
+        }
+
         let identity = context.code_identities.last()?.clone();
         let taken_at = context.snapshot_time?;
         let saved = std::fs::read_to_string(live.join(VERIFIED_FILE)).ok();
@@ -336,9 +337,8 @@ pub fn apply(live: &Path, context: &mut RunContext) -> Result<(), Error> {
         .split_first_chunk()
         .filter(|(sum, body)| Digest::of(body).0 == **sum);
     let Some(saved) = intact.and_then(|(_, body)| RunContext::from_bytes(body).ok()) else {
-        let identities = context.code_identities.iter_mut();
-        for it in identities {
-            it.add_doubt("the record of later changes is corrupt");
+        for identity in &mut context.code_identities {
+            identity.add_doubt("the record of later changes is corrupt");
         }
         return Ok(());
     };

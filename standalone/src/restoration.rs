@@ -77,29 +77,9 @@ impl KeptFiles {
         let mut kept = KeptFiles::default();
         let mut traced = Vec::new();
         let mut stored = Vec::new();
-        let mut overwriting = Overwriting {
-            project,
-            archive,
-            plan,
-            unknown,
-            store: &store,
-            contents: StoredContents::new(&store),
-            outputs: written
-                .all()
-                .filter_map(|write| write.state.hash())
-                .collect(),
-            unsearched: None,
-            writers: HashMap::new(),
-            unsaved: Vec::new(),
-        };
+        let mut overwriting = Overwriting::new(project, archive, written, plan, unknown, &store);
         for (path, write) in writes {
-            let is_restored = match write.origin {
-                WriteOrigin::Put { .. } => true,
-                WriteOrigin::Traced { .. } => path.is_in_project(),
-                WriteOrigin::Update => false,
-            };
-
-            if !is_restored {
+            if !is_restored(path, write) {
                 continue;
             }
             let current = live.state(path).unwrap_or(FileState::Unreadable);
@@ -132,13 +112,7 @@ impl KeptFiles {
         kept.unsaved = overwriting.unsaved;
         let restoration =
             Restoration::plan((&traced, &Tree::new(stored)?), &live, None, &|_, _| true);
-        kept.traced = restoration.map_err(|conflict| match &conflict {
-            Conflict::WouldLose(path) => edited_error(&path.to_string(), run),
-            _ => Error::new(
-                Code::Usage,
-                format!("cannot restore the files of {run}: {conflict}"),
-            ),
-        })?;
+        kept.traced = restoration.map_err(|conflict| conflict_error(&conflict, run))?;
         Ok(kept)
     }
 
@@ -200,6 +174,14 @@ impl KeptFiles {
     }
 }
 
+fn is_restored(path: &TracedPath, write: &FileWrite) -> bool {
+    match write.origin {
+        WriteOrigin::Put { .. } => true,
+        WriteOrigin::Traced { .. } => path.is_in_project(),
+        WriteOrigin::Update => false,
+    }
+}
+
 /// Decides what happens to a path that is not as a kept step left it.
 struct Overwriting<'a> {
     project: &'a Project,
@@ -224,7 +206,32 @@ enum Writer {
     Discarded,
 }
 
-impl Overwriting<'_> {
+impl<'a> Overwriting<'a> {
+    fn new(
+        project: &'a Project,
+        archive: &'a Archive,
+        written: &WrittenFiles,
+        plan: &'a RetryPlan,
+        unknown: UnknownFile,
+        store: &'a BlobStore,
+    ) -> Self {
+        Overwriting {
+            project,
+            archive,
+            plan,
+            unknown,
+            store,
+            contents: StoredContents::new(store),
+            outputs: written
+                .all()
+                .filter_map(|write| write.state.hash())
+                .collect(),
+            unsearched: None,
+            writers: HashMap::new(),
+            unsaved: Vec::new(),
+        }
+    }
+
     fn should_restore(
         &mut self,
         path: &TracedPath,
@@ -233,8 +240,9 @@ impl Overwriting<'_> {
     ) -> Result<bool, Error> {
         // A missing file that cannot be restored is noticed by the steps that need it.
         let metadata = fs::symlink_metadata(self.project.root().join(path.as_path()));
-        let Some(metadata) = metadata.ok().filter(|_| *current != FileState::Directory) else {
-            return Ok(write.is_restorable());
+        let metadata = match metadata {
+            Ok(metadata) if *current != FileState::Directory => metadata,
+            _ => return Ok(write.is_restorable()),
         };
         let run = &self.archive.manifest.record.run_id;
         if write.is_restorable() && self.is_stored_output(current)? {
@@ -324,6 +332,16 @@ impl Overwriting<'_> {
         })?;
         self.writers.insert(time, writer);
         Ok(writer)
+    }
+}
+
+fn conflict_error(conflict: &Conflict, run: &RunId) -> Error {
+    match conflict {
+        Conflict::WouldLose(path) => edited_error(&path.to_string(), run),
+        _ => Error::new(
+            Code::Usage,
+            format!("cannot restore the files of {run}: {conflict}"),
+        ),
     }
 }
 

@@ -126,7 +126,7 @@ impl Transfer<'_> {
             let mut earlier = context
                 .replaced_snapshots
                 .iter()
-                .filter_map(|it| it.snapshot);
+                .filter_map(|replaced| replaced.snapshot);
             earlier.try_for_each(|root| references.tree(root))?;
             plan::follow_results(references, plan.stored_results())?;
             plan::follow_results(references, plan.traces())?;

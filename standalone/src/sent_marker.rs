@@ -40,7 +40,7 @@ pub fn cluster_of(project: &Project, run: &RunId) -> Result<Option<String>, Erro
         return Ok(None);
     };
     let local_generation =
-        Archive::newest(&project.history(), run)?.map(|it| it.manifest.record.generation);
+        Archive::newest(&project.history(), run)?.map(|archive| archive.manifest.record.generation);
     Ok((local_generation < sent.parse().ok()).then(|| cluster.to_owned()))
 }
 

@@ -93,7 +93,7 @@ impl StepShell {
 
         remove_destinations(context);
         context.clear_code();
-        context.code_snapshot = snapshot.filter(|_| !is_in_place);
+        context.code_snapshot = if is_in_place { None } else { snapshot };
         context.preceding_steps = step.preceding_steps.or(context.preceding_steps.take());
         Ok(StepShell { submission })
     }

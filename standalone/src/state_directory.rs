@@ -63,7 +63,8 @@ fn has_state_layout(project: &Project) -> bool {
         return false;
     };
     // The empty index is the first file of a new state directory.
-    index.is_file() && (index.len() == 0 || history.runs_dir().is_dir() && project.live().is_dir())
+    index.is_file()
+        && (index.len() == 0 || (history.runs_dir().is_dir() && project.live().is_dir()))
 }
 
 /// Whether a subdirectory is searched for links before every command.

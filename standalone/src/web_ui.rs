@@ -122,7 +122,7 @@ impl UiBackend for Client {
                     Err(error) => Err(error),
                 };
                 response
-                    .map(|it| it.map(axum::body::Body::new))
+                    .map(|response| response.map(axum::body::Body::new))
                     .unwrap_or_else(|error| {
                         let error = Error::new(
                             Code::Unreachable,
@@ -199,12 +199,12 @@ fn check_access(
         .headers()
         .get(AUTHORIZATION)
         .map(|header| header.as_bytes());
-    let is_authenticated = token.is_some_and(|it| header.is_some_and(|h| it.matches(h)));
+    let is_authenticated = token.is_some_and(|token| header.is_some_and(|h| token.matches(h)));
     let path = request.uri().path();
     if web::is_static_asset(path) || (is_authenticated && web::is_ui_method(path)) {
         let name = request.headers().get(NAMESPACE_HEADER);
         return name
-            .map(|it| Namespace::parse(&String::from_utf8_lossy(it.as_bytes())))
+            .map(|name| Namespace::parse(&String::from_utf8_lossy(name.as_bytes())))
             .transpose();
     }
 

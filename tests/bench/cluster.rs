@@ -244,11 +244,13 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
     let mut section = SectionBuilder::default();
     for number in 0..count {
         let node = section.node(&format!("t{number}"), NodeKind::Task(TaskNo(0)), true);
-        let parents = (0..3).filter(|_| number >= LAYER_WIDTH).map(|offset| {
-            let previous_layer = number / LAYER_WIDTH - 1;
-            previous_layer * LAYER_WIDTH + (number + offset) % LAYER_WIDTH
-        });
-        for parent in parents {
+        if number < LAYER_WIDTH {
+            continue;
+        }
+
+        let previous_layer = number / LAYER_WIDTH - 1;
+        for offset in 0..3 {
+            let parent = previous_layer * LAYER_WIDTH + (number + offset) % LAYER_WIDTH;
             section.edge(NodeNo(parent), EdgeKind::Needs, node);
         }
     }
@@ -383,7 +385,7 @@ async fn run_worker(connection: Connection, number: u32) -> Result<(), String> {
             response = responses.message() => {
                 let response = response.map_err(|status| status.to_string())?;
                 let response = response.ok_or("the coordinator closed the stream")?;
-                let message = to_worker(response, &mut starts).map_err(|it| it.to_string())?;
+                let message = to_worker(response, &mut starts).map_err(|error| error.to_string())?;
                 inputs.push(AgentInput::Received { stream, message });
             }
             () = tokio::time::sleep(Duration::from_micros(sleep_micros)) => {}

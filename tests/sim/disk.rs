@@ -232,7 +232,8 @@ impl Disk {
         match self.stage {
             WriteStage::Started => {
                 self.sync_time = Span(draw_sync_time(random).0 + self.extra_latency.0);
-                (self.stage, self.due) = (WriteStage::Written, now + self.sync_time);
+                self.stage = WriteStage::Written;
+                self.due = now + self.sync_time;
                 Some(DiskEvent::Reached(DiskCrashPoint::Unsynced))
             }
             WriteStage::Written => {
@@ -329,7 +330,9 @@ impl Disk {
         self.stage = WriteStage::Started;
         self.saving = None;
         self.receiving = None;
-        if let Some(log) = self.log.as_mut().filter(|_| self.loses_entries) {
+        if self.loses_entries
+            && let Some(log) = &mut self.log
+        {
             log.entries.pop_back();
             let last = log.entries.back().map_or(log.base.index, |last| last.index);
             log.hard_state.commit = log.hard_state.commit.min(last);

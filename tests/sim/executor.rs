@@ -273,7 +273,7 @@ impl Executor {
         }
 
         let is_own_kill = process.stopped == Some(StopCause::NotLeased);
-        if process.is_overdue || is_own_kill && random.chance(1, 2) {
+        if process.is_overdue || (is_own_kill && random.chance(1, 2)) {
             self.events.push(AgentInput::ProcessStopped { fence });
             return;
         }
@@ -299,12 +299,12 @@ impl Executor {
     }
 
     fn draw_outputs(&self, random: &mut Random) -> Vec<OutputValue> {
-        let written = self
-            .profile
-            .output_names
-            .iter()
-            .filter(|_| random.chance(1, 3));
-        let written: Vec<&str> = written.copied().collect();
+        let mut written: Vec<&str> = Vec::new();
+        for &name in self.profile.output_names {
+            if random.chance(1, 3) {
+                written.push(name);
+            }
+        }
         let output = |name: &str| {
             let value = random.pick(&["[1, 2]", "[]", "\"a value of some length\"", "7"]);
             let way = random.pick(&[OutputSource::File, OutputSource::Variable]);
@@ -374,8 +374,10 @@ impl Executor {
     pub fn lose_power(&mut self, random: &mut Random) {
         self.crash_supervisor();
         self.orphans.clear();
-        for record in self.records.values_mut().filter(|_| random.chance(1, 2)) {
-            record.exit = None;
+        for record in self.records.values_mut() {
+            if random.chance(1, 2) {
+                record.exit = None;
+            }
         }
         let survives = |record: &Record, random: &mut Random| {
             record.is_synced || record.exit.is_some() || random.chance(1, 2)

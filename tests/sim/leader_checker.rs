@@ -165,16 +165,15 @@ impl LeaderChecker {
     /// Checks the leader after its turn: it must close the stream of a worker that sends heartbeats
     /// but is neither ready nor about to be.
     pub fn on_turn_end(&mut self, state: &impl StateView) {
-        let only_heartbeat = self
-            .last_heartbeat
-            .take()
-            .filter(|_| self.events_this_turn == 1);
+        let last_heartbeat = self.last_heartbeat.take();
+        let is_only_event = self.events_this_turn == 1;
         self.events_this_turn = 0;
-        let Some(stream) =
-            only_heartbeat.filter(|stream| self.is_up && !self.stale.contains(stream))
-        else {
+        let Some(stream) = last_heartbeat else {
             return;
         };
+        if !is_only_event || !self.is_up || self.stale.contains(&stream) {
+            return;
+        }
 
         let Some((worker, session)) = self.sessions.get(&stream) else {
             return;

@@ -174,9 +174,12 @@ impl LeaseChecker {
                 .iter()
                 .rfind(|(_, id)| **id == retry.run)
                 .map(|(run, _)| *run);
-            let Some(run) = run.filter(|_| self.retries.insert(retry.request)) else {
+            let Some(run) = run else {
                 continue;
             };
+            if !self.retries.insert(retry.request) {
+                continue;
+            }
 
             if self.succeeded.contains(&(run, retry.path.as_str().into())) {
                 let outermost = retry.path.split('.').next();

@@ -305,7 +305,7 @@ impl Worker {
 
     fn needs_publishing(&mut self, fence: Fence) -> bool {
         self.executor.is_unpublished(fence)
-            || self.executor.may_publish(fence) && self.stages.has_files()
+            || (self.executor.may_publish(fence) && self.stages.has_files())
     }
 
     /// The next time at which the daemon has something to do.

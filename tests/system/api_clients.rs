@@ -35,7 +35,7 @@ fn the_python_example_submits_a_pipeline_and_fetches_its_result() {
     ];
     let files = std::fs::read_dir(repository_path("proto/dagmar/v1")).expect("the API has files");
     let generated = python(project, &protoc)
-        .args(files.map(|it| it.expect("a file").path()))
+        .args(files.map(|entry| entry.expect("a file").path()))
         .output();
     stdout_of(&generated.expect("python runs"));
     let client = repository_path("examples/clients/python/submit.py")

@@ -52,8 +52,8 @@ steps: {tick: {command: 'true', resources: {cpus: 0.1}}}
 #[test]
 fn leader_kills_miss_and_double_no_partition_and_exceed_no_limit() {
     let configured = std::env::var("DAGMAR_LEADER_KILLS").ok();
-    let kills = configured.map_or(KILLS, |it| {
-        it.parse().expect("DAGMAR_LEADER_KILLS is a number")
+    let kills = configured.map_or(KILLS, |text| {
+        text.parse().expect("DAGMAR_LEADER_KILLS is a number")
     });
     let day_count = (kills * 365 / 100).clamp(20, 365);
     let day = |number| WallTime((FIRST_DAY + number as i64) * DAY).rfc3339()[..10].to_owned();
@@ -110,11 +110,13 @@ fn leader_kills_miss_and_double_no_partition_and_exceed_no_limit() {
             let request = json!({"name": name, "partitions": range});
             let pipeline = post(&cluster, "PipelineService/GetPipeline", &request)?;
             let partitions = pipeline["partitions"].as_array()?.iter();
-            let succeeded = partitions.filter(|it| it["state"] == "PARTITION_STATE_SUCCEEDED");
+            let succeeded =
+                partitions.filter(|partition| partition["state"] == "PARTITION_STATE_SUCCEEDED");
             (succeeded.count() == day_count).then_some(())
         });
         let runs = wait_until("all runs are listed as ended", || {
-            list_runs(&cluster, name).filter(|it| it.values().all(|run| run["endTime"].is_string()))
+            list_runs(&cluster, name)
+                .filter(|runs| runs.values().all(|run| run["endTime"].is_string()))
         });
         let expected: Vec<String> = days.iter().map(|day| format!("{name}-{day}")).collect();
         assert_eq!(runs.keys().cloned().collect::<Vec<_>>(), expected);
@@ -146,7 +148,7 @@ fn kill_and_restart_leader(cluster: &DevCluster) {
         .find(|name| output.contains(*name))
         .expect("it is named");
     let process = format!("/proc/{}/cmdline", cluster.coordinator(name).1);
-    let is_running = || std::fs::read(&process).is_ok_and(|it| !it.is_empty());
+    let is_running = || std::fs::read(&process).is_ok_and(|command_line| !command_line.is_empty());
     wait_until("the leader has ended", || (!is_running()).then_some(()));
     cluster.dev(&["start", name]);
 }
@@ -217,7 +219,10 @@ fn most_at_once<T: Ord>(intervals: impl Iterator<Item = (T, T)>) -> usize {
 
 /// A time in UTC with any number of decimals, as text that sorts by time.
 fn sortable(time: &str) -> String {
-    format!("{:0<23}", time.replace(|it: char| !it.is_ascii_digit(), ""))
+    format!(
+        "{:0<23}",
+        time.replace(|character: char| !character.is_ascii_digit(), "")
+    )
 }
 
 /// All runs of a pipeline, by id.

@@ -318,7 +318,7 @@ fn clients_behind_nginx_survive_the_loss_of_each_coordinator() {
 
     for file in ["logs.code", "wait.code"] {
         let code = wait_until("it ends", || {
-            Some(project.read(file)).filter(|it| !it.is_empty())
+            Some(project.read(file)).filter(|code| !code.is_empty())
         });
         assert_eq!(code, "0\n", "{file}");
     }
@@ -345,7 +345,7 @@ fn a_coordinator_serves_a_public_certificate_beside_its_own() {
     let arguments: Vec<&str> = line
         .split_whitespace()
         .skip(1)
-        .filter(|it| *it != "\\")
+        .filter(|word| *word != "\\")
         .collect();
     let coordinator = Some(RunningCommand::start(project.command(&arguments)));
     let address = wait_until("the coordinator listens", || {

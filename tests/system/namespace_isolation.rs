@@ -275,7 +275,7 @@ fn a_restarted_worker_adopts_the_steps_of_all_namespaces() {
     teams.0.project.write("host/go", "");
     assert_eq!(
         ["ml/r", "etl/r"].map(|name| teams.finish(name)),
-        before.map(|it| it + "1\n")
+        before.map(|output| output + "1\n")
     );
 }
 

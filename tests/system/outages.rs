@@ -119,7 +119,8 @@ fn submit(cluster: &DevCluster, on: &str, is_done: &AtomicBool) -> Vec<String> {
         if is_done.load(Ordering::Relaxed) {
             break;
         }
-        let (run, name) = (format!("run-{number}"), format!("name=run-{number}"));
+        let run = format!("run-{number}");
+        let name = format!("name={run}");
         let submit = [
             "run", "--run-id", &run, "-p", &dir_param, "-p", &name, "--detach",
         ];
@@ -158,7 +159,7 @@ fn inject_fault(cluster: &DevCluster, number: usize) {
     }
 
     let process = format!("/proc/{pid}/cmdline");
-    let is_running = || std::fs::read(&process).is_ok_and(|it| !it.is_empty());
+    let is_running = || std::fs::read(&process).is_ok_and(|command_line| !command_line.is_empty());
     wait_until("it has ended", || (!is_running()).then_some(()));
     cluster.dev(&["start", name]);
 }

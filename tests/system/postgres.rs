@@ -30,7 +30,7 @@ impl Postgres {
             let candidates = installed.map(|version| version.path().join("bin").join(name));
             let binary = candidates
                 .into_iter()
-                .find(|it| it.exists())
+                .find(|candidate| candidate.exists())
                 .unwrap_or_else(|| name.into());
             let mut command = if is_root {
                 Command::new("runuser")

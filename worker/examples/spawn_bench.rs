@@ -92,15 +92,18 @@ fn measure() -> Result<()> {
         "{tasks} tasks, {rounds} rounds, {threads} threads, {} under way",
         sizes.window
     );
+    let names: Vec<&str> = contenders.iter().map(|(name, _)| *name).collect();
+    let medians: Vec<Timing> = timings.values().map(|rounds| median(rounds)).collect();
+    print_medians(&names, &medians);
+    Ok(())
+}
+
+fn print_medians(names: &[&str], medians: &[Timing]) {
     println!(
         "{:20} {:>10} {:>12} {:>12}",
         "medians", "tasks/s", "wall us", "cpu us"
     );
-    let medians: Vec<Timing> = timings
-        .values()
-        .map(|contenders| median(contenders))
-        .collect();
-    for ((name, _), timings) in contenders.iter().zip(&medians) {
+    for (name, timings) in names.iter().zip(medians) {
         let rate = 1e6 / timings.wall_us;
         println!(
             "{name:20} {rate:10.0} {:12.1} {:12.1}",
@@ -119,7 +122,6 @@ fn measure() -> Result<()> {
         let cpu = other.cpu_us / ours.cpu_us;
         println!("dagmar / {name}: {rate:.2} in rate, {cpu:.2} by cpu");
     }
-    Ok(())
 }
 
 fn time(tasks: usize, run: &dyn Fn() -> Result<()>) -> Result<Timing> {

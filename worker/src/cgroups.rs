@@ -159,10 +159,10 @@ impl Cgroups {
 
 fn set_up_unified(own: &Path, steps: &str, uid: u32) -> io::Result<CgroupParents> {
     // A container's runtime may restart the worker in the cgroup that it had moved to.
-    let root = own
-        .parent()
-        .filter(|_| own.ends_with(DAEMON))
-        .unwrap_or(own);
+    let root = match own.parent() {
+        Some(parent) if own.ends_with(DAEMON) => parent,
+        _ => own,
+    };
     check_usable(root)?;
     create(&root.join(DAEMON))?;
     write(&root.join(DAEMON), PROCESSES, std::process::id())?;
@@ -194,10 +194,11 @@ fn check_usable(cgroup: &Path) -> io::Result<()> {
     }
 
     let controllers = read("cgroup.controllers")?;
-    if !["memory", "pids"]
-        .iter()
-        .all(|name| controllers.split_whitespace().any(|it| it == *name))
-    {
+    if !["memory", "pids"].iter().all(|name| {
+        controllers
+            .split_whitespace()
+            .any(|controller| controller == *name)
+    }) {
         return refuse("lacks the `memory` or the `pids` controller");
     }
 
@@ -219,7 +220,7 @@ pub fn release() -> ExitCode {
     let service = own
         .as_deref()
         .and_then(Path::parent)
-        .filter(|it| it.join(DAEMON).exists());
+        .filter(|parent| parent.join(DAEMON).exists());
     let mut tree = Vec::from_iter(service.map(Path::to_owned));
     let mut next = 0;
     while let Some(parent) = tree.get(next) {
@@ -275,7 +276,7 @@ impl OwnCgroups {
 
     /// The directory in the hierarchy of a version 1 controller, or in that of version 2.
     fn find(&self, controller: Option<&str>) -> Option<PathBuf> {
-        let lists = |names: &str, name| names.split(',').any(|it| it == name);
+        let lists = |names: &str, name| names.split(',').any(|listed| listed == name);
         let path = self.memberships.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
             lists(controllers, controller.unwrap_or_default()).then_some(Path::new(path))
@@ -288,15 +289,15 @@ impl OwnCgroups {
                 Some(controller) => kind == "cgroup" && lists(options, controller),
                 None => kind == "cgroup2",
             };
+            if !is_hierarchy {
+                return None;
+            }
 
             // A container mounts only its own part of the hierarchy.
             let mut fields = mount.split(' ').skip(3);
             let mounted_part = fields.next()?;
             let mount_point = fields.next()?;
-            let within = path
-                .strip_prefix(mounted_part)
-                .ok()
-                .filter(|_| is_hierarchy)?;
+            let within = path.strip_prefix(mounted_part).ok()?;
             Some(
                 Path::new(mount_point)
                     .components()

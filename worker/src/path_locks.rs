@@ -128,11 +128,10 @@ impl PathLocks {
     pub fn observe(&mut self, input: &AgentInput) {
         let fence = match input {
             AgentInput::ProcessStarted { fence, .. } => {
-                return self
-                    .held
-                    .get(fence)
-                    .into_iter()
-                    .for_each(PathLock::mark_started);
+                if let Some(lock) = self.held.get(fence) {
+                    lock.mark_started();
+                }
+                return;
             }
             AgentInput::ProcessEnded(outcome) => outcome.fence,
             AgentInput::ProcessNotStarted { fence } | AgentInput::ProcessStopped { fence } => {
@@ -187,10 +186,11 @@ pub fn lock_files<'a>(
         match request.try_acquire(directories, None)? {
             AcquireResult::Granted(lock) => return Ok(lock),
             AcquireResult::Waiting(blocker) => {
-                blocker
-                    .iter()
-                    .filter(|_| blocker != reported)
-                    .for_each(&report);
+                if blocker != reported
+                    && let Some(blocker) = &blocker
+                {
+                    report(blocker);
+                }
                 reported = blocker;
             }
         }

@@ -53,42 +53,54 @@ pub fn with_overrides(overrides: Vec<(String, u64)>) -> (Vec<String>, Vec<(Strin
     )
 }
 
+/// Why the value of a flag is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum FlagError {
+    #[error("expected a duration such as 90s, 5m or 4h")]
+    NotADuration,
+    #[error("expected KEY=VALUE")]
+    NotALabel,
+    #[error("expected NAME=AMOUNT")]
+    NotAResource,
+    #[error("{}", RESOURCE_NAME_RULE)]
+    InvalidName,
+    #[error("use --cpus N instead")]
+    CpusAsResource,
+    #[error("memory needs a unit, such as memory=8GB")]
+    InvalidMemory,
+    #[error("the amount must be an integer")]
+    InvalidAmount,
+}
+
 /// Parses a duration such as `5m`.
-pub fn parse_duration(text: &str) -> Result<Span, String> {
-    Span::parse(text).ok_or_else(|| "expected a duration such as 90s, 5m or 4h".to_owned())
+pub fn parse_duration(text: &str) -> Result<Span, FlagError> {
+    Span::parse(text).ok_or(FlagError::NotADuration)
 }
 
 /// Reads `KEY=VALUE`.
-pub fn parse_label(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((key, value)) if is_resource_name(key) && is_label_value(value) => {
-            Ok((key.to_owned(), value.to_owned()))
-        }
-        Some(_) => Err(RESOURCE_NAME_RULE.to_owned()),
-        _ => Err("expected KEY=VALUE".to_owned()),
+pub fn parse_label(text: &str) -> Result<(String, String), FlagError> {
+    let (key, value) = text.split_once('=').ok_or(FlagError::NotALabel)?;
+    if !is_resource_name(key) || !is_label_value(value) {
+        return Err(FlagError::InvalidName);
     }
+    Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Reads `NAME=AMOUNT`.
-pub fn parse_resource(text: &str) -> Result<(String, u64), String> {
-    let (name, amount) = text.split_once('=').ok_or("expected NAME=AMOUNT")?;
-    if !is_resource_name(name) || name == "cpus" {
-        return Err(match name {
-            "cpus" => "use --cpus N instead".to_owned(),
-            _ => RESOURCE_NAME_RULE.to_owned(),
-        });
+pub fn parse_resource(text: &str) -> Result<(String, u64), FlagError> {
+    let (name, amount) = text.split_once('=').ok_or(FlagError::NotAResource)?;
+    if name == "cpus" {
+        return Err(FlagError::CpusAsResource);
+    }
+    if !is_resource_name(name) {
+        return Err(FlagError::InvalidName);
     }
 
     let number = if name == MEMORY {
-        parse_bytes(amount)
+        parse_bytes(amount).ok_or(FlagError::InvalidMemory)?
     } else {
-        amount.parse().ok()
+        amount.parse().map_err(|_| FlagError::InvalidAmount)?
     };
-
-    let number = number.ok_or_else(|| match name {
-        MEMORY => "memory needs a unit, such as memory=8GB".to_owned(),
-        _ => "the amount must be an integer".to_owned(),
-    })?;
     Ok((name.to_owned(), number))
 }
 
@@ -171,7 +183,9 @@ mod tests {
     #[test]
     fn configured_amounts_override_detected_ones() {
         let check = |text: &str, expected: Result<u64, &str>| {
-            let read = parse_resource(text).map(|(_, amount)| amount);
+            let read = parse_resource(text)
+                .map(|(_, amount)| amount)
+                .map_err(|error| error.to_string());
             assert_eq!(read, expected.map_err(str::to_owned), "{text}");
         };
         check("memory=1GB", Ok(1_000_000_000));

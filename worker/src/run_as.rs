@@ -154,12 +154,14 @@ pub fn helper_command(program: impl AsRef<OsStr>) -> Command {
 /// Runs `work` on this thread with the task user's privileges, so that no link can lead to a file
 /// that steps cannot open themselves. Calls may be nested. Starting a process inside fails.
 pub fn impersonate<T>(work: impl FnOnce() -> T) -> T {
-    let run_as = current().filter(|_| rustix::process::geteuid().is_root());
-    let _restore = run_as.map(|run_as| {
-        run_as
-            .assume()
-            .expect("`check` has switched to this user before")
-    });
+    let _restore = match current() {
+        Some(run_as) if rustix::process::geteuid().is_root() => Some(
+            run_as
+                .assume()
+                .expect("`check` has switched to this user before"),
+        ),
+        _ => None,
+    };
     work()
 }
 
@@ -181,7 +183,7 @@ const NOBODY_UID: &str = "65534";
 
 impl RunAs {
     /// Finds a user by name or number in `/etc/passwd`. A number needs no entry there.
-    pub fn find(requested: &str) -> Result<RunAs, String> {
+    pub fn find(requested: &str) -> Result<RunAs, Error> {
         let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let found = users.lines().find_map(|line| {
             let fields: Vec<&str> = line.split(':').collect();
@@ -199,7 +201,7 @@ impl RunAs {
         };
         found
             .or_else(by_number)
-            .ok_or_else(|| format!("user `{requested}` not found"))
+            .ok_or_else(|| Error::new(Code::Usage, format!("user `{requested}` not found")))
     }
 
     pub(crate) fn new(uid: u32, gid: u32, name: &str) -> RunAs {
@@ -221,14 +223,13 @@ impl RunAs {
         data_dir: &Path,
     ) -> Result<Option<RunAs>, Error> {
         let run_as = match requested {
-            Some(requested) => RunAs::find(requested),
+            Some(requested) => RunAs::find(requested)?,
             None if worker_uid.is_root() => {
-                RunAs::find(NOBODY).or_else(|_| RunAs::find(NOBODY_UID))
+                RunAs::find(NOBODY).or_else(|_| RunAs::find(NOBODY_UID))?
             }
             None => return Ok(None),
         };
 
-        let run_as = run_as.map_err(|reason| Error::new(Code::Usage, reason))?;
         if run_as.uid == worker_uid.as_raw() {
             return Ok(None);
         }
@@ -397,11 +398,10 @@ fn groups_of(user: &str, groups: &str) -> Vec<Gid> {
         let [_, _, gid, members] = line.split(':').collect::<Vec<_>>()[..] else {
             return None;
         };
-        let gid = gid
-            .parse()
-            .ok()
-            .filter(|_| members.split(',').any(|name| name == user))?;
-        Some(Gid::from_raw(gid))
+        if !members.split(',').any(|name| name == user) {
+            return None;
+        }
+        Some(Gid::from_raw(gid.parse().ok()?))
     };
     groups.lines().filter_map(group).collect()
 }
@@ -498,7 +498,7 @@ mod tests {
         );
         assert_eq!(
             RunAs::find("no such"),
-            Err("user `no such` not found".to_owned())
+            Err(Error::new(Code::Usage, "user `no such` not found"))
         );
     }
 }

@@ -252,10 +252,10 @@ fn seal_all(open: &BTreeMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
             trial: trial.clone(),
         }
         .seal_into(out);
-        for process in process.iter() {
+        if let Some(process) = process {
             Record::Started(*process).seal_into(out);
         }
-        for outcome in outcome.iter() {
+        if let Some(outcome) = outcome {
             Record::Finished(outcome.clone()).seal_into(out);
         }
     }

@@ -59,10 +59,10 @@ pub fn create(directory: &Path, relative: &str) -> io::Result<File> {
 /// Whether an open file is in a directory, whatever path led to it.
 pub fn is_inside(file: &File, directory: &Path) -> bool {
     let location = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
-    location.is_ok_and(|it| {
+    location.is_ok_and(|location| {
         directory
             .canonicalize()
-            .is_ok_and(|directory| it.starts_with(directory))
+            .is_ok_and(|directory| location.starts_with(directory))
     })
 }
 

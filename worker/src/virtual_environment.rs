@@ -15,7 +15,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 pub use builder::main;
 use dagmar_common::graph::{PythonEnvironment, PythonPin, Task};
@@ -53,7 +53,19 @@ const HASHES_FILE: &str = "dagmar-hashes.json";
 static VERIFIED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// The environment that a task describes, if any; or the reason why it cannot have it.
-pub type ResolvedEnvironment = Result<Option<VirtualEnvironment>, String>;
+pub type ResolvedEnvironment = Result<Option<VirtualEnvironment>, ResolveError>;
+
+/// A file that decides the packages of an environment cannot be read.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ResolveError {
+    #[error("cannot read the requirements in {name}: {error}")]
+    Requirements { name: String, error: Arc<io::Error> },
+    #[error("cannot read the local package {}: {error}", .path.display())]
+    LocalPackage {
+        path: PathBuf,
+        error: Arc<io::Error>,
+    },
+}
 
 /// The environment of a task, as its executor describes it to the builder.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -107,7 +119,7 @@ impl VirtualEnvironment {
         directory: &Path,
         is_copy: bool,
         cache_dir: &Path,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ResolveError> {
         let PythonEnvironment {
             version,
             packages,
@@ -120,36 +132,20 @@ impl VirtualEnvironment {
         let file = (!name.is_empty()).then(|| directory.join(name));
         let format = file.as_deref().and_then(LockFormat::of);
         let mut text = format!("{version}\n{is_locked}\n{}\n", packages.join("\n"));
-        let to_message = |error| format!("cannot read the requirements in {name}: {error}");
-        let local = if let Some((format, file)) = format.zip(file.as_ref()) {
-            format
-                .read(file, directory, &mut text)
-                .map_err(to_message)?
-        } else {
-            let mut files = file.iter();
-            files
-                .try_for_each(|file| add_text(file, &mut text, 0, &mut 0))
-                .map_err(to_message)?;
-            let local = |line| LocalPackage::from_requirement(line, directory, is_copy);
-            text.lines().filter_map(local).collect()
-        };
-
-        let is_exact = format.is_some() || text.contains("--hash");
-        for package in &local {
-            text += &package.fingerprint().map_err(|error| {
-                format!(
-                    "cannot read the local package {}: {error}",
-                    package.path.display()
-                )
+        let local = add_requirements(file.as_deref(), format, directory, is_copy, &mut text)
+            .map_err(|error| ResolveError::Requirements {
+                name: name.clone(),
+                error: Arc::new(error),
             })?;
-        }
+        let is_exact = format.is_some() || text.contains("--hash");
+        add_fingerprints(&local, &mut text)?;
 
         let links_project = local
             .iter()
             .any(|package| matches!(package.link, Some(PackageLink::Relative(_))));
         let copied = local
             .into_iter()
-            .filter(|it| it.link.is_none() && it.path.is_dir());
+            .filter(|package| package.link.is_none() && package.path.is_dir());
         let dir_for = |text: &str| cache_dir.join(&Digest::of(text.as_bytes()).to_string()[..32]);
         let mut environment = Self {
             dir: dir_for(&text),
@@ -184,7 +180,7 @@ impl VirtualEnvironment {
     fn satisfies(&self, pin: &PythonPin) -> bool {
         self.is_complete()
             && Self::installation(&self.dir)
-                .and_then(|it| it.pin())
+                .and_then(|installation| installation.pin())
                 .as_ref()
                 == Some(pin)
     }
@@ -282,6 +278,39 @@ pub fn cache_dir(inherited: &[(OsString, OsString)], fallback: &Path) -> PathBuf
         .unwrap_or_else(|| fallback.to_owned())
         .join("dagmar")
         .join("python")
+}
+
+/// Adds the requirements or the lockfile to `text`, and returns the packages that have a path.
+fn add_requirements(
+    file: Option<&Path>,
+    format: Option<LockFormat>,
+    project: &Path,
+    is_copy: bool,
+    text: &mut String,
+) -> io::Result<Vec<LocalPackage>> {
+    if let Some(file) = file {
+        if let Some(format) = format {
+            return format.read(file, project, text);
+        }
+        add_text(file, text, 0, &mut 0)?;
+    }
+    Ok(text
+        .lines()
+        .filter_map(|line| LocalPackage::from_requirement(line, project, is_copy))
+        .collect())
+}
+
+fn add_fingerprints(packages: &[LocalPackage], text: &mut String) -> Result<(), ResolveError> {
+    for package in packages {
+        let fingerprint = package
+            .fingerprint()
+            .map_err(|error| ResolveError::LocalPackage {
+                path: package.path.clone(),
+                error: Arc::new(error),
+            })?;
+        text.push_str(&fingerprint);
+    }
+    Ok(())
 }
 
 /// Adds the text of a file of requirements, and of those that it includes.

@@ -20,15 +20,7 @@ use crate::session::Session;
 
 pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<BenchReport> {
     let cluster = &*session.service;
-    let mut workers = session.workers.workers()?;
-    workers.retain(|worker| worker.status() == WorkerStatus::Ready && !worker.draining);
-    if workers.is_empty() && arguments.function != BenchFunction::Stub {
-        let error = Error::new(
-            Code::Usage,
-            "the cluster has no worker to run the benchmark",
-        );
-        return Err(error.with_help("dagmar worker ls").into());
-    }
+    let workers = ReadyWorkers::find(session, arguments.function)?;
 
     let work = shapes::workload(arguments.shape, arguments.function, arguments.tasks);
     let nodes = work.nodes;
@@ -72,11 +64,7 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         shape: value_name(arguments.shape),
         function: value_name(arguments.function),
         tasks: arguments.tasks,
-        cpus: workers
-            .iter()
-            .map(|worker| worker.cpu_millis as usize)
-            .sum::<usize>()
-            / 1_000,
+        cpus: workers.cpus,
         wall_s: wall.as_secs_f64(),
         trials_per_s: nodes as f64 / wall.as_secs_f64(),
         submitted_s: submitted.as_secs_f64(),
@@ -84,11 +72,37 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         hop_p99_ms: quantile_ms(&mut hops, 0.99),
         concurrent: contention,
         cluster: Some(ClusterReport {
-            workers: workers.len(),
+            workers: workers.count,
             run_id: run.to_string(),
         }),
         local: None,
     })
+}
+
+struct ReadyWorkers {
+    count: usize,
+    cpus: usize,
+}
+
+impl ReadyWorkers {
+    /// Fails if `function` needs a worker and there is none.
+    fn find(session: &Session, function: BenchFunction) -> Result<ReadyWorkers, Error> {
+        let mut workers = session.workers.workers()?;
+        workers.retain(|worker| worker.status() == WorkerStatus::Ready && !worker.draining);
+        if workers.is_empty() && function != BenchFunction::Stub {
+            let message = "the cluster has no worker to run the benchmark";
+            return Err(Error::new(Code::Usage, message).with_help("dagmar worker ls"));
+        }
+
+        let cpu_millis: usize = workers
+            .iter()
+            .map(|worker| worker.cpu_millis as usize)
+            .sum();
+        Ok(ReadyWorkers {
+            count: workers.len(),
+            cpus: cpu_millis / 1_000,
+        })
+    }
 }
 
 /// Gives a submission a name and a request id that no earlier benchmark has used.

@@ -241,35 +241,21 @@ fn measure_embedded(
     background_stubs: Option<u32>,
 ) -> anyhow::Result<Measured> {
     let nodes = work.nodes;
-    let live = directory.join("live");
-    std::fs::create_dir_all(&live).with_context(|| format!("{}", live.display()))?;
-    let config = EmbeddedConfig {
-        directory: live,
-        project: directory.to_owned(),
-        working_tree: None,
-        share: None,
-        snapshot: None,
-    };
-    let mut embedded = EmbeddedCluster::open(&config, OpenMode::New)?;
+    let mut embedded = open_embedded(directory)?;
     let handle = embedded.handle().clone();
     let watched = handle.watch(WatchFilter::Lifecycle)?;
     let submission = submission(1, "bench", work);
     let background = background_stubs.map(submission_of_stubs);
+
     let memory_before = cpu::resident_trimmed().saturating_sub(submission.graph.len() as u64);
     let cpu = CpuTime::now();
     let started_at = Instant::now();
     let run = embedded.runs().submit(submission)?;
-    let id = run.clone();
-    let number = handle.read(move |state| {
-        state
-            .within_default()
-            .find_run(&id)
-            .map(|view| view.number())
-    })?;
-    let number = number.context("benchmark run not found")?;
+    let number = run_number(&handle, run.clone())?;
     wait_until_ready(&handle, number)?;
     let submitted = started_at.elapsed();
     let (memory_ready, _) = resident();
+
     let runs = embedded.runs();
     let background = background
         .map(|background| std::thread::spawn(move || (clock::wall(), runs.submit(background))));
@@ -311,6 +297,29 @@ fn measure_embedded(
         concurrent_hops,
         hops: hops.iter().map(|(_, duration)| *duration).collect(),
     })
+}
+
+fn open_embedded(directory: &Path) -> anyhow::Result<EmbeddedCluster> {
+    let live = directory.join("live");
+    std::fs::create_dir_all(&live).with_context(|| format!("{}", live.display()))?;
+    let config = EmbeddedConfig {
+        directory: live,
+        project: directory.to_owned(),
+        working_tree: None,
+        share: None,
+        snapshot: None,
+    };
+    Ok(EmbeddedCluster::open(&config, OpenMode::New)?)
+}
+
+fn run_number(handle: &DriverHandle, run: RunId) -> anyhow::Result<RunNo> {
+    let number = handle.read(move |state| {
+        state
+            .within_default()
+            .find_run(&run)
+            .map(|view| view.number())
+    })?;
+    number.context("benchmark run not found")
 }
 
 fn submission(request: u128, run: &str, work: Workload) -> Submission {

@@ -122,88 +122,87 @@ impl BenchReport {
             "{} of {} × {}, durable, on {} CPUs\n",
             self.shape, self.tasks, self.function, self.cpus
         );
-        let mut line = |name: &str, value: String| text.push_str(&format!("  {name:<18}{value}\n"));
-        line(
-            "attempts",
-            format!("{:.0}/s in {:.3} s", self.trials_per_s, self.wall_s),
-        );
+        for (name, value) in self.rows() {
+            text.push_str(&format!("  {name:<18}{value}\n"));
+        }
+        text
+    }
+
+    fn rows(&self) -> Vec<Row> {
+        let attempts = format!("{:.0}/s in {:.3} s", self.trials_per_s, self.wall_s);
+        let mut rows = vec![("attempts", attempts)];
         if let Some(ClusterReport { workers, run_id }) = &self.cluster {
-            line(
-                "cluster",
-                format!("{}, run {run_id}", format_count(*workers as u64, "worker")),
-            );
+            let workers = format_count(*workers as u64, "worker");
+            rows.push(("cluster", format!("{workers}, run {run_id}")));
         }
 
         let mut ready = format!("after {:.3} s", self.submitted_s);
         if let Some(local) = &self.local {
-            line(
-                "CPU per attempt",
-                format!("{:.1} µs, all processes", local.cpu_us_per_trial),
-            );
+            let cpu = format!("{:.1} µs, all processes", local.cpu_us_per_trial);
+            rows.push(("CPU per attempt", cpu));
             ready += &format!(", {:.0} bytes per step", local.bytes_per_node);
         }
+        rows.push(("first step ready", ready));
 
-        line("first step ready", ready);
         if let (Some(p50), Some(p99)) = (self.hop_p50_ms, self.hop_p99_ms) {
-            line("hop", format!("{p50:.2} ms p50, {p99:.2} ms p99"));
+            rows.push(("hop", format!("{p50:.2} ms p50, {p99:.2} ms p99")));
         }
         if let Some(concurrent) = &self.concurrent {
-            let ConcurrentHops {
-                took_s,
-                hops,
-                hop_p50_ms,
-                hop_p99_ms,
-                hop_most_ms,
-            } = concurrent;
-            line(
-                "second run",
-                format!("submitted and finished in {took_s:.3} s"),
-            );
-            line(
-                "hop under load",
-                format!(
-                    "{hop_p50_ms:.2} ms p50, {hop_p99_ms:.2} p99, {hop_most_ms:.2} max of {hops}"
-                ),
-            );
+            rows.extend(concurrent.rows());
         }
+        if let Some(local) = &self.local {
+            rows.extend(local.rows());
+        }
+        rows
+    }
+}
 
-        let Some(local) = &self.local else {
-            return text;
-        };
-        line(
-            "one commit",
-            format!(
-                "{:.2} ms p50, {:.2} ms p99",
-                local.commit_p50_ms, local.commit_p99_ms
-            ),
+/// The name of a measurement and its value, in the text report.
+type Row = (&'static str, String);
+
+impl ConcurrentHops {
+    fn rows(&self) -> [Row; 2] {
+        let second_run = format!("submitted and finished in {:.3} s", self.took_s);
+        let hop = format!(
+            "{:.2} ms p50, {:.2} p99, {:.2} max of {}",
+            self.hop_p50_ms, self.hop_p99_ms, self.hop_most_ms, self.hops
         );
-        line(
-            "bare append",
-            format!("{:.2} ms p50", local.compared.append_p50_ms),
+        [("second run", second_run), ("hop under load", hop)]
+    }
+}
+
+impl LocalReport {
+    fn rows(&self) -> Vec<Row> {
+        let compared = &self.compared;
+        let commit = format!(
+            "{:.2} ms p50, {:.2} ms p99",
+            self.commit_p50_ms, self.commit_p99_ms
         );
-        line(
-            "memory growth",
-            format!("{:.1} MiB", local.memory_growth_mib),
-        );
+        let append = format!("{:.2} ms p50", compared.append_p50_ms);
+        let memory = format!("{:.1} MiB", self.memory_growth_mib);
+        let mut rows = vec![
+            ("one commit", commit),
+            ("bare append", append),
+            ("memory growth", memory),
+        ];
+
         let baselines = [
             (
                 "bare spawn loop",
-                local.compared.spawn_loop,
-                local.compared.to_spawn_loop,
+                compared.spawn_loop,
+                compared.to_spawn_loop,
             ),
-            ("xargs", local.compared.xargs, local.compared.to_xargs),
+            ("xargs", compared.xargs, compared.to_xargs),
         ];
         for (name, rate, ratio) in baselines {
             if let (Some(rate), Some(ratio)) = (rate, ratio) {
-                line(
-                    name,
-                    format!(
-                        "{:.0}/s, {:.0} µs each; Dagmar {ratio:.2} ×",
-                        rate.per_s, rate.cpu_us_each
-                    ),
+                let comparison = format!(
+                    "{:.0}/s, {:.0} µs each; Dagmar {ratio:.2} ×",
+                    rate.per_s, rate.cpu_us_each
                 );
+                rows.push((name, comparison));
             }
         }
-        text
+        rows
     }
 }

@@ -138,9 +138,9 @@ fn join(
     discover_coordinators(endpoints, &path);
     let holder = MemberCertificate::read(&path)?.claims.member;
     Ok(holder
-        .map(|it| Submitter {
-            name: it.name,
-            role: it.role.to_string(),
+        .map(|member| Submitter {
+            name: member.name,
+            role: member.role.to_string(),
         })
         .unwrap_or_default())
 }
@@ -171,11 +171,14 @@ fn list() -> CommandResult {
         ..
     } in contexts::list()?
     {
-        let address = addresses.map_or_else(String::new, |it| it.to_comma_separated());
+        let address =
+            addresses.map_or_else(String::new, |addresses| addresses.to_comma_separated());
         let role = role.map_or("member", Role::as_str);
         let until = expires_at.rfc3339();
-        let namespace = Some(contexts::saved_namespace(&name)?).filter(|it| !it.is_default());
-        let namespace = namespace.map_or_else(String::new, |it| format!("  namespace {it}"));
+        let namespace =
+            Some(contexts::saved_namespace(&name)?).filter(|namespace| !namespace.is_default());
+        let namespace =
+            namespace.map_or_else(String::new, |namespace| format!("  namespace {namespace}"));
         print_line(format!(
             "{name:<16} {address:<24} {role:<10} until {}{namespace}",
             &until[..10]

@@ -100,14 +100,14 @@ pub fn execute(session: &Session, arguments: &BackfillArguments) -> CommandResul
             }
             Ok(Exit::Success)
         }
-        Some(BackfillAction::Wait(it)) => {
-            let backfill = wait(session, service, find(service, None, it.id)?)?;
+        Some(BackfillAction::Wait(selected)) => {
+            let backfill = wait(session, service, find(service, None, selected.id)?)?;
             print(&backfill, output)?;
             Ok(report_end(session, &backfill))
         }
-        Some(BackfillAction::Pause(it)) => update(it.id, BackfillState::Paused),
-        Some(BackfillAction::Resume(it)) => update(it.id, BackfillState::Running),
-        Some(BackfillAction::Cancel(it)) => update(it.id, BackfillState::Cancelled),
+        Some(BackfillAction::Pause(selected)) => update(selected.id, BackfillState::Paused),
+        Some(BackfillAction::Resume(selected)) => update(selected.id, BackfillState::Running),
+        Some(BackfillAction::Cancel(selected)) => update(selected.id, BackfillState::Cancelled),
     }
 }
 
@@ -196,7 +196,7 @@ fn find(
     let found = service
         .list_backfills(pipeline)?
         .into_iter()
-        .find(|it| it.id == id);
+        .find(|backfill| backfill.id == id);
     found.ok_or_else(|| {
         Error::new(Code::NotFound, format!("backfill {id} not found"))
             .with_help("dagmar backfill ls")

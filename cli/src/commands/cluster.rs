@@ -15,7 +15,7 @@ use serde_json::{Value as Json, json};
 
 use super::audit::{self, AuditArguments};
 use crate::exit::Exit;
-use crate::failure::CommandResult;
+use crate::failure::{CommandResult, Failure};
 use crate::options::OutputFormat;
 use crate::render::coordinators::{self, id_text, role};
 use crate::run_reference::find_by_name_or_id;
@@ -87,78 +87,91 @@ pub fn execute(
 
     match action {
         ClusterAction::Status => print_lines(status_lines(&client, &members)?)?,
-        ClusterAction::Members {
-            output: OutputFormat::Json,
-        } => {
-            print_json(&members.iter().map(to_json).collect())?;
-        }
-        ClusterAction::Members {
-            output: OutputFormat::Table,
-        } if members.is_empty() => {
-            session.hint(
-                "this cluster has a single coordinator; to add more, see `dagmar help \
-                 high-availability`",
-            );
-        }
-        ClusterAction::Members {
-            output: OutputFormat::Table,
-        } => {
-            print_lines(coordinators::table(&members, &session.out))?;
-        }
+        ClusterAction::Members { output } => print_members(session, &members, *output)?,
         ClusterAction::Transfer { to } => {
             let member = find_member(&members, to)?;
             client.transfer_leadership(member.replica_id)?;
             print_line(format!("{} is now the leader", member.address))?;
         }
-        ClusterAction::Add { new } => {
-            let new = find_new_member(&members, members.iter().collect(), new)?;
-            let new = wait_until_voter(&client, new)?
-                .ok_or_else(|| not_a_voter_error(format!("{} has joined", new.address)))?;
-            print_line(format!(
-                "{} is now one of {} coordinators",
-                new.address,
-                members.len()
-            ))?;
-        }
-        ClusterAction::Remove { member: named } => {
-            let member = find_member(&members, named)?;
-            let may_lead = |it: &&Coordinator| it.is_voter && it.is_reachable && !it.is_leader;
-            if let Some(next) = members.iter().find(may_lead).filter(|_| member.is_leader) {
-                client.transfer_leadership(next.replica_id)?;
-            }
-
-            client.remove_coordinator(member.replica_id)?;
-            // A coordinator that never answered has no address.
-            let name = if member.address.is_empty() {
-                named
-            } else {
-                &member.address
-            };
-            print_line(format!("removed {name}"))?;
-        }
+        ClusterAction::Add { new } => print_line(add(&client, &members, new)?)?,
+        ClusterAction::Remove { member } => print_line(remove(&client, &members, member)?)?,
         ClusterAction::Replace { old, by } => {
             print_line(replace(&client, &members, old, by.as_deref())?)?;
         }
         ClusterAction::Audit(arguments) => return audit::execute(session, &client, arguments),
         ClusterAction::Backup { file } => {
-            let write_error = |error| Error::storage("write", file, &error);
-            // The parameters of runs may be secret.
-            let options = OpenOptions::new()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .clone();
-            let mut new = options.open(file).map_err(write_error)?;
-
-            // A failed backup must not leave a file that blocks the next one.
-            let backup = client.backup(&mut |data| new.write_all(data));
-            backup.inspect_err(|_| _ = std::fs::remove_file(file))?;
-            new.sync_all().map_err(write_error)?;
+            back_up(&client, file)?;
             print_line(format!("backed up all live runs to {}", file.display()))?;
         }
     }
 
     Ok(Exit::Success)
+}
+
+fn print_members(
+    session: &BaseSession,
+    members: &[Coordinator],
+    output: OutputFormat,
+) -> Result<(), Failure> {
+    match output {
+        OutputFormat::Json => print_json(&members.iter().map(to_json).collect())?,
+        OutputFormat::Table if members.is_empty() => session.hint(
+            "this cluster has a single coordinator; to add more, see `dagmar help \
+             high-availability`",
+        ),
+        OutputFormat::Table => print_lines(coordinators::table(members, &session.out))?,
+    }
+    Ok(())
+}
+
+/// Reports the new coordinator once it is a voter.
+fn add(client: &Client, members: &[Coordinator], new: &str) -> Result<String, Error> {
+    let new = find_new_member(members, members.iter().collect(), new)?;
+    let new = wait_until_voter(client, new)?
+        .ok_or_else(|| not_a_voter_error(format!("{} has joined", new.address)))?;
+    Ok(format!(
+        "{} is now one of {} coordinators",
+        new.address,
+        members.len()
+    ))
+}
+
+/// Removes a coordinator, and reports it. A leader first hands over to another voter.
+fn remove(client: &Client, members: &[Coordinator], query: &str) -> Result<String, Error> {
+    let member = find_member(members, query)?;
+    let may_lead = |other: &&Coordinator| other.is_voter && other.is_reachable && !other.is_leader;
+    if member.is_leader
+        && let Some(next) = members.iter().find(may_lead)
+    {
+        client.transfer_leadership(next.replica_id)?;
+    }
+    client.remove_coordinator(member.replica_id)?;
+
+    // A coordinator that never answered has no address.
+    let name = if member.address.is_empty() {
+        query
+    } else {
+        member.address.as_str()
+    };
+    Ok(format!("removed {name}"))
+}
+
+fn back_up(client: &Client, file: &Path) -> Result<(), Error> {
+    let write_error = |error| Error::storage("write", file, &error);
+    // The parameters of runs may be secret.
+    let mut backup = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(file)
+        .map_err(write_error)?;
+
+    if let Err(error) = client.backup(&mut |data| backup.write_all(data)) {
+        // A failed backup must not leave a file that blocks the next one.
+        let _ = std::fs::remove_file(file);
+        return Err(error);
+    }
+    backup.sync_all().map_err(write_error)
 }
 
 /// Removes the old coordinator, and reports the members once the new one is a voter.
@@ -188,7 +201,7 @@ fn replace(
     let learner = remaining
         .iter()
         .copied()
-        .find(|it| !it.is_voter && it.is_reachable);
+        .find(|member| !member.is_voter && member.is_reachable);
     if let Some(new) = named.or(learner) {
         let new = wait_until_voter(client, new)?.ok_or_else(|| not_a_voter_error(removed))?;
         return Ok(format!("{} has replaced {}", new.address, old.address));
@@ -198,7 +211,8 @@ fn replace(
     let message = format!("{removed}; remaining coordinators: {}", all.join(", "));
     // With an odd number of members, the new one became a voter before this command.
     if remaining.len().is_multiple_of(2)
-        && let Some(Coordinator { peer_address, .. }) = remaining.iter().find(|it| it.is_reachable)
+        && let Some(Coordinator { peer_address, .. }) =
+            remaining.iter().find(|member| member.is_reachable)
     {
         return Ok(format!(
             "{message}\ncopy the certificate authority to the new host, then run there: \
@@ -236,7 +250,7 @@ fn find_new_member<'a>(
 /// Waits for the new coordinator to become a voter; None on timeout.
 fn wait_until_voter(client: &Client, new: &Coordinator) -> Result<Option<Coordinator>, Error> {
     let is_new = |member: &Coordinator| member.replica_id == new.replica_id;
-    let has_vote = |it: &Coordinator| is_new(it) && it.is_voter && it.is_reachable;
+    let has_vote = |member: &Coordinator| is_new(member) && member.is_voter && member.is_reachable;
     let started_at = Instant::now();
     loop {
         let voter = client.members()?.into_iter().find(has_vote);

@@ -51,7 +51,7 @@ pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandRe
         let notes = translated
             .iter()
             .map(|note| ('+', note))
-            .chain(unresolved.iter().map(|it| ('!', it)));
+            .chain(unresolved.iter().map(|note| ('!', note)));
         for (mark, note) in notes {
             writeln!(out, "  {mark} {}", format_note(note))?;
         }

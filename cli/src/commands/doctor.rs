@@ -173,8 +173,8 @@ fn python(session: &BaseSession) -> Check {
         .output();
     let version = output
         .ok()
-        .filter(|it| it.status.success())
-        .map(|it| it.stdout);
+        .filter(|output| output.status.success())
+        .map(|output| output.stdout);
     let interpreter = interpreter.display();
     Ok(match version {
         Some(version) => format!(

@@ -153,12 +153,13 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
         _ => ("failed", Exit::Failed),
     };
 
-    let last = node.attempts.last().filter(|_| exit != Exit::Success);
-    let exit_reason = last.and_then(|last| last.reason).map(display::exit_reason);
-    let reason = if reason.is_empty() {
-        exit_reason
-    } else {
+    let reason = if !reason.is_empty() {
         Some(reason.to_string())
+    } else if exit == Exit::Success {
+        None
+    } else {
+        let last = node.attempts.last();
+        last.and_then(|last| last.reason).map(display::exit_reason)
     };
 
     let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));

@@ -206,6 +206,10 @@ fn expand(
 ) -> Result<(), Error> {
     let mut expanded = Vec::new();
     for _ in 0..limit {
+        if rows.len() >= ROWS_MAX {
+            break;
+        }
+
         let is_collapsed =
             |row: &TimelineRow| row.counts.total() > 0 && !expanded.contains(&row.path);
         let order = |row: &TimelineRow| {
@@ -216,8 +220,7 @@ fn expand(
         };
 
         let collapsed = rows.iter().enumerate().filter(|(_, row)| is_collapsed(row));
-        let next = collapsed.min_by_key(|(_, row)| order(row));
-        let Some((index, row)) = next.filter(|_| rows.len() < ROWS_MAX) else {
+        let Some((index, row)) = collapsed.min_by_key(|(_, row)| order(row)) else {
             break;
         };
 

@@ -106,20 +106,22 @@ fn topic_help(topic: &str) -> Result<String, Error> {
     let matches = guides.search(topic.trim_end_matches(".md"));
     let best = matches.first();
     let command = command_help(topic);
-    if let Some(guide) = guides
-        .get(topic.trim_end_matches(".md"))
-        .filter(|_| command.is_none())
+    if command.is_none()
+        && let Some(guide) = guides.get(topic.trim_end_matches(".md"))
     {
         return Ok(guide.text.clone());
     }
 
     let explanations = dagmar_compiler::explain(topic);
-    let explanations = explanations.iter().map(|it| explanation_help(topic, it));
+    let explanations = explanations
+        .iter()
+        .map(|explanation| explanation_help(topic, explanation));
     let mut parts: Vec<String> = command.into_iter().chain(explanations).collect();
     if !parts.is_empty() {
         let related = best.filter(|best| best.relevance >= Relevance::Heading);
-        let related = related.filter(|it| !parts.concat().contains(&help_command(&it.guide.name)));
-        parts.extend(related.map(|it| format!("See also: {}", search_result(it))));
+        let related =
+            related.filter(|found| !parts.concat().contains(&help_command(&found.guide.name)));
+        parts.extend(related.map(|found| format!("See also: {}", search_result(found))));
         return Ok(parts.join("\n"));
     }
 

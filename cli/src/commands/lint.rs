@@ -36,7 +36,9 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
         arguments.file.as_deref(),
         &arguments.parameters,
     );
-    if let Some(config) = config.filter(|_| arguments.output == OutputFormat::Table) {
+    if let Some(config) = config
+        && arguments.output == OutputFormat::Table
+    {
         print_services(session, config)?;
         // Without a pipeline, only the configuration is checked.
         if arguments.file.is_none()

@@ -71,7 +71,7 @@ fn roles(login: &v1::LoginSession) -> String {
     let others = login
         .namespace_roles
         .iter()
-        .map(|it| format!("{} in {}", it.role, it.namespace));
+        .map(|grant| format!("{} in {}", grant.role, grant.namespace));
     cluster
         .into_iter()
         .chain(others)

@@ -1,11 +1,11 @@
 //! `dagmar logs`: output of steps, raw for one step, otherwise line by line with the step's name.
 
 use clap::Args;
-use crossbeam_channel::select;
+use crossbeam_channel::{Receiver, select};
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
-use dagmar_common::record::watch::LogQuery;
+use dagmar_common::record::watch::{LogFragment, LogQuery};
 use dagmar_runs::steps::for_each_step;
 use dagmar_standalone::signals;
 
@@ -45,15 +45,8 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     };
 
     // Check the name first: a typo would otherwise show only when the run ends.
-    if arguments.follow
-        && let Some(path) = &target.path
-        && !session
-            .service
-            .run_log(&target.run)?
-            .decode_graph()?
-            .may_contain(path)
-    {
-        check_exists(session, &target)?;
+    if arguments.follow {
+        check_may_exist(session, &target)?;
     }
 
     let interrupts = if arguments.follow {
@@ -63,7 +56,6 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     };
 
     let chunks = session.service.logs(&target.run, query)?;
-    let mut has_output = false;
     let style = OutputStyle {
         selected: target.path.clone(),
         has_timestamps: arguments.timestamps,
@@ -81,6 +73,25 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
 
     let mut printer = OutputPrinter::new(LiveWriter::new(terminal::data_stdout(), mode), style)
         .with_replayed(replayed.clone());
+    let has_output = print_chunks(session, &target, &chunks, &interrupts, &mut printer)?;
+
+    if !has_output {
+        check_exists(session, &target)?;
+    } else if arguments.follow {
+        note_later_hits(session, &target, &replayed);
+    }
+    Ok(Exit::Success)
+}
+
+/// Returns whether there was any output.
+fn print_chunks(
+    session: &Session,
+    target: &RunTarget,
+    chunks: &Receiver<Result<LogFragment, Error>>,
+    interrupts: &Receiver<()>,
+    printer: &mut OutputPrinter<LiveWriter<terminal::Output>>,
+) -> Result<bool, Failure> {
+    let mut has_output = false;
     loop {
         select! {
             recv(chunks) -> chunk => match chunk {
@@ -104,23 +115,19 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     }
 
     printer.finish()?;
-    if !has_output {
-        check_exists(session, &target)?;
-    } else if arguments.follow {
-        // A hit is recorded only after its output.
-        let recorded = replayed_output(session, &target).unwrap_or_default();
-        for ((path, _), from) in recorded
-            .iter()
-            .filter(|(key, _)| !replayed.contains_key(key))
-        {
-            session.hint(&format!(
-                "note: {}: {}",
-                step_name(path),
-                replay_notice(from)
-            ));
-        }
+    Ok(has_output)
+}
+
+/// A cache hit is recorded only after its output, so a follower learns of it too late to mark it.
+fn note_later_hits(session: &Session, target: &RunTarget, known: &ReplayedOutput) {
+    let recorded = replayed_output(session, target).unwrap_or_default();
+    for ((path, _), from) in recorded.iter().filter(|(key, _)| !known.contains_key(key)) {
+        session.hint(&format!(
+            "note: {}: {}",
+            step_name(path),
+            replay_notice(from)
+        ));
     }
-    Ok(Exit::Success)
 }
 
 /// The cache hits among the selected steps.
@@ -143,6 +150,18 @@ fn replayed_output(session: &Session, target: &RunTarget) -> Result<ReplayedOutp
         Ok(())
     })?;
     Ok(replayed)
+}
+
+/// Fails if the run has no such step, and cannot get one later.
+fn check_may_exist(session: &Session, target: &RunTarget) -> Result<(), Error> {
+    let Some(path) = &target.path else {
+        return Ok(());
+    };
+    let graph = session.service.run_log(&target.run)?.decode_graph()?;
+    if graph.may_contain(path) {
+        return Ok(());
+    }
+    check_exists(session, target)
 }
 
 /// Fails if the run has no such step or attempt.

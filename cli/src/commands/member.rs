@@ -71,9 +71,13 @@ impl RoleScope {
     }
 }
 
-pub fn parse_role(text: &str) -> Result<Role, String> {
+#[derive(Debug, thiserror::Error)]
+#[error("expected worker, viewer, submitter, operator or admin")]
+pub struct UnknownRole;
+
+pub fn parse_role(text: &str) -> Result<Role, UnknownRole> {
     let role = Role::parse(text).filter(|role| *role != Role::Peer);
-    role.ok_or_else(|| "expected worker, viewer, submitter, operator or admin".to_owned())
+    role.ok_or(UnknownRole)
 }
 
 pub fn execute(

@@ -80,7 +80,8 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
     let targets = select(session, arguments)?;
     let layout = Layout {
         has_runs: arguments.runs.len() != 1,
-        has_attempts: arguments.all_attempts || targets.iter().any(|it| it.attempt.is_some()),
+        has_attempts: arguments.all_attempts
+            || targets.iter().any(|target| target.attempt.is_some()),
     };
     let load = |max_points| load_rows(session, &targets, arguments.all_attempts, max_points);
     let mut rows = load(match format {
@@ -186,11 +187,12 @@ fn load_rows(
     let mut all = Vec::new();
     for (target, response) in targets.iter().zip(responses) {
         let parameters = response.parameters_json.into_iter();
-        let parameters: BTreeMap<_, _> =
-            parameters.filter(|it| differing.contains(&it.0)).collect();
+        let parameters: BTreeMap<_, _> = parameters
+            .filter(|(name, _)| differing.contains(name))
+            .collect();
         let rows = response.attempts.into_iter();
         let mut rows: Vec<_> = rows
-            .map(|it| MetricRow::new(&target.run, &parameters, it))
+            .map(|attempt| MetricRow::new(&target.run, &parameters, attempt))
             .collect();
 
         // An item without metrics is listed if other items of its step have some, or if the user

@@ -361,7 +361,7 @@ impl Command {
                     && graph
                         .target
                         .as_ref()
-                        .is_none_or(|it| crate::source::is_file(Path::new(it))) =>
+                        .is_none_or(|target| crate::source::is_file(Path::new(target))) =>
             {
                 CommandScope::Directory
             }
@@ -443,11 +443,13 @@ fn take_bundle(command: &mut Command) -> Option<String> {
 
 /// The cluster that the command line or the environment names.
 fn address(arguments: &Arguments) -> Option<String> {
-    let address = arguments
+    if arguments.local {
+        return None;
+    }
+    arguments
         .on
         .clone()
-        .or_else(dagmar_client::contexts::from_environment);
-    address.filter(|_| !arguments.local)
+        .or_else(dagmar_client::contexts::from_environment)
 }
 
 #[cfg(test)]

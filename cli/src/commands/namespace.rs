@@ -125,29 +125,37 @@ pub fn execute(
     Ok(Exit::Success)
 }
 
-fn parse_cpus(text: &str) -> Result<v1::QuotaLimit, String> {
-    let cpus = text
+#[derive(Debug, thiserror::Error)]
+enum InvalidQuota {
+    #[error("expected a number such as 8 or 0.5, or `unlimited`")]
+    Cpus,
+    #[error("expected a whole number, or `unlimited`")]
+    Count,
+    #[error("expected a size such as 64GB, or `unlimited`")]
+    Memory,
+}
+
+fn parse_cpus(text: &str) -> Result<v1::QuotaLimit, InvalidQuota> {
+    let cpu_millis = text
         .parse::<f64>()
         .ok()
-        .filter(|cpus| cpus.is_finite() && *cpus >= 0.0);
-    quota_limit(
-        text,
-        cpus.map(|cpus| (cpus * 1_000.0).round() as u64),
-        "a number such as 8 or 0.5",
-    )
+        .filter(|cpus| cpus.is_finite() && *cpus >= 0.0)
+        .map(|cpus| (cpus * 1_000.0).round() as u64);
+    quota_limit(text, cpu_millis).ok_or(InvalidQuota::Cpus)
 }
 
-fn parse_count(text: &str) -> Result<v1::QuotaLimit, String> {
-    quota_limit(text, text.parse().ok(), "a whole number")
+fn parse_count(text: &str) -> Result<v1::QuotaLimit, InvalidQuota> {
+    quota_limit(text, text.parse().ok()).ok_or(InvalidQuota::Count)
 }
 
-fn parse_memory(text: &str) -> Result<v1::QuotaLimit, String> {
-    quota_limit(text, parse_size(text).ok(), "a size such as 64GB")
+fn parse_memory(text: &str) -> Result<v1::QuotaLimit, InvalidQuota> {
+    quota_limit(text, parse_size(text).ok()).ok_or(InvalidQuota::Memory)
 }
 
-fn quota_limit(text: &str, limit: Option<u64>, expected: &str) -> Result<v1::QuotaLimit, String> {
+/// None if `text` is neither a limit nor `unlimited`.
+fn quota_limit(text: &str, limit: Option<u64>) -> Option<v1::QuotaLimit> {
     if limit.is_none() && text != "unlimited" {
-        return Err(format!("expected {expected}, or `unlimited`"));
+        return None;
     }
-    Ok(v1::QuotaLimit { limit })
+    Some(v1::QuotaLimit { limit })
 }

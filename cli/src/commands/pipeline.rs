@@ -1,8 +1,10 @@
 //! `dagmar pipeline`: inspects and manages deployed pipelines.
 
 use clap::{Args, Subcommand};
+use dagmar_api::PipelineService;
+use dagmar_common::error::Error;
 use dagmar_proto::v1;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
 use crate::completion::pipelines as names;
 use crate::exit::Exit;
@@ -75,92 +77,132 @@ pub enum PipelineAction {
     },
 }
 
+/// The result of an action, in both output formats.
+struct Report {
+    json: Json,
+    lines: Vec<String>,
+}
+
 pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResult {
     let service = session.pipelines("dagmar pipeline")?;
-    let (json, lines) = match &arguments.action {
+    let report = match &arguments.action {
         PipelineAction::Ls => {
             let pipelines = service.list_pipelines()?;
             if pipelines.is_empty() && arguments.output == OutputFormat::Table {
                 session.hint("no pipelines yet; deploy one with `dagmar deploy FILE`");
                 return Ok(Exit::Success);
             }
-            let json = pipelines.iter().map(render::summary_json).collect();
-            (json, render::table(&pipelines, &session.out))
+            Report {
+                json: pipelines.iter().map(render::summary_json).collect(),
+                lines: render::table(&pipelines, &session.out),
+            }
         }
         PipelineAction::Show { name, partitions } => {
-            let partitions = partitions.clone().unwrap_or_default();
-            let found = service.pipeline(v1::GetPipelineRequest {
-                name: name.clone(),
-                partitions,
-            })?;
-            let lines = render::details(&found, &session.out);
-            (
-                render::details_json(&found),
-                lines.iter().map(|it| session.suggesting(it)).collect(),
-            )
+            show(session, service, name, partitions.as_deref())?
         }
-        PipelineAction::Diff { name, left, right } => {
-            let diff = service.diff_versions(v1::DiffPipelineVersionsRequest {
-                name: name.clone(),
-                left_version: *left,
-                right_version: right.unwrap_or_default(),
-            })?;
-            let mut lines: Vec<String> = diff.changes.iter().map(|line| escaped(line)).collect();
-            for file in diff.files.iter().filter(|file| !file.text_diff.is_empty()) {
-                lines.extend([String::new(), escaped(&file.name)]);
-                lines.extend(
-                    file.text_diff
-                        .lines()
-                        .map(|line| format!("  {}", escaped(line))),
-                );
-            }
-
-            let file = |it: &v1::Cause| json!({ "name": it.name, "text_diff": it.text_diff });
-            let files: Vec<_> = diff.files.iter().map(file).collect();
-            (json!({ "changes": diff.changes, "files": files }), lines)
-        }
-        PipelineAction::Pause { name } => {
-            let pipeline = service.pause_pipeline(name, true)?;
-            let name = escaped(name);
-            let line = session.suggesting(&format!(
-                "paused {name}; to continue: dagmar pipeline resume {name}"
-            ));
-            (render::summary_json(&pipeline), vec![line])
-        }
-        PipelineAction::Resume { name } => {
-            let pipeline = service.pause_pipeline(name, false)?;
-            let headline = format!("resumed {}", escaped(name));
-            (
-                render::summary_json(&pipeline),
-                render::report(headline, &[], &pipeline),
-            )
-        }
-        PipelineAction::Rollback { name, to } => {
-            let v1::RollBackPipelineResponse { pipeline, changes } =
-                service.roll_back(v1::RollBackPipelineRequest {
-                    name: name.clone(),
-                    version: to.unwrap_or_default(),
-                    request_id: Vec::new(),
-                })?;
-            let pipeline = pipeline.unwrap_or_default();
-            let version = render::version_number(&pipeline);
-            let headline = format!("rolled {} back to version {version}", escaped(name));
-            let json = json!({ "pipeline": render::summary_json(&pipeline), "changes": changes });
-            (json, render::report(headline, &changes, &pipeline))
-        }
-        PipelineAction::Rm { name } => {
-            let warnings = service.remove_pipeline(name)?.warnings;
-            for warning in warnings.iter() {
-                session.notices().warn(warning);
-            }
-            let line = format!("removed pipeline {}", escaped(name));
-            (json!({ "name": name, "warnings": warnings }), vec![line])
-        }
+        PipelineAction::Diff { name, left, right } => diff(service, name, *left, *right)?,
+        PipelineAction::Pause { name } => pause(session, service, name)?,
+        PipelineAction::Resume { name } => resume(service, name)?,
+        PipelineAction::Rollback { name, to } => roll_back(service, name, *to)?,
+        PipelineAction::Rm { name } => remove(session, service, name)?,
     };
 
     match arguments.output {
-        OutputFormat::Json => print_json(&json)?,
-        OutputFormat::Table => print_lines(lines)?,
+        OutputFormat::Json => print_json(&report.json)?,
+        OutputFormat::Table => print_lines(report.lines)?,
     }
     Ok(Exit::Success)
+}
+
+fn show(
+    session: &Session,
+    service: &dyn PipelineService,
+    name: &str,
+    partitions: Option<&str>,
+) -> Result<Report, Error> {
+    let found = service.pipeline(v1::GetPipelineRequest {
+        name: name.to_owned(),
+        partitions: partitions.unwrap_or_default().to_owned(),
+    })?;
+
+    let lines = render::details(&found, &session.out);
+    Ok(Report {
+        json: render::details_json(&found),
+        lines: lines.iter().map(|line| session.suggesting(line)).collect(),
+    })
+}
+
+fn diff(
+    service: &dyn PipelineService,
+    name: &str,
+    left: u32,
+    right: Option<u32>,
+) -> Result<Report, Error> {
+    let diff = service.diff_versions(v1::DiffPipelineVersionsRequest {
+        name: name.to_owned(),
+        left_version: left,
+        right_version: right.unwrap_or_default(),
+    })?;
+
+    let mut lines: Vec<String> = diff.changes.iter().map(|line| escaped(line)).collect();
+    for file in diff.files.iter().filter(|file| !file.text_diff.is_empty()) {
+        lines.extend([String::new(), escaped(&file.name)]);
+        for line in file.text_diff.lines() {
+            lines.push(format!("  {}", escaped(line)));
+        }
+    }
+
+    let to_json = |file: &v1::Cause| json!({ "name": file.name, "text_diff": file.text_diff });
+    let files: Vec<_> = diff.files.iter().map(to_json).collect();
+    Ok(Report {
+        json: json!({ "changes": diff.changes, "files": files }),
+        lines,
+    })
+}
+
+fn pause(session: &Session, service: &dyn PipelineService, name: &str) -> Result<Report, Error> {
+    let pipeline = service.pause_pipeline(name, true)?;
+    let name = escaped(name);
+    let line = format!("paused {name}; to continue: dagmar pipeline resume {name}");
+    Ok(Report {
+        json: render::summary_json(&pipeline),
+        lines: vec![session.suggesting(&line)],
+    })
+}
+
+fn resume(service: &dyn PipelineService, name: &str) -> Result<Report, Error> {
+    let pipeline = service.pause_pipeline(name, false)?;
+    let headline = format!("resumed {}", escaped(name));
+    Ok(Report {
+        json: render::summary_json(&pipeline),
+        lines: render::report(headline, &[], &pipeline),
+    })
+}
+
+fn roll_back(service: &dyn PipelineService, name: &str, to: Option<u32>) -> Result<Report, Error> {
+    let v1::RollBackPipelineResponse { pipeline, changes } =
+        service.roll_back(v1::RollBackPipelineRequest {
+            name: name.to_owned(),
+            version: to.unwrap_or_default(),
+            request_id: Vec::new(),
+        })?;
+
+    let pipeline = pipeline.unwrap_or_default();
+    let version = render::version_number(&pipeline);
+    let headline = format!("rolled {} back to version {version}", escaped(name));
+    Ok(Report {
+        json: json!({ "pipeline": render::summary_json(&pipeline), "changes": changes }),
+        lines: render::report(headline, &changes, &pipeline),
+    })
+}
+
+fn remove(session: &Session, service: &dyn PipelineService, name: &str) -> Result<Report, Error> {
+    let warnings = service.remove_pipeline(name)?.warnings;
+    for warning in &warnings {
+        session.notices().warn(warning);
+    }
+    Ok(Report {
+        json: json!({ "name": name, "warnings": warnings }),
+        lines: vec![format!("removed pipeline {}", escaped(name))],
+    })
 }

@@ -76,7 +76,7 @@ fn options() -> Vec<(String, String)> {
         dagmar
             .find_subcommand("run")
             .into_iter()
-            .flat_map(|it| it.get_arguments())
+            .flat_map(|command| command.get_arguments())
     };
 
     let options = OPTIONS.iter().filter_map(|id| {

@@ -88,7 +88,7 @@ fn policy(arguments: &RemoveArguments) -> v1::RetentionPolicy {
             .query()
             .states
             .iter()
-            .map(|it| run_status_to_wire(it.status()))
+            .map(|state| run_status_to_wire(state.status()))
             .collect(),
         pipeline: filter.pipeline.clone(),
         tag: filter.tag.clone(),

@@ -5,7 +5,7 @@ mod deployed;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use dagmar_api::{ResultReuse, StartMode, SubmitRequest};
+use dagmar_api::{ResultReuse, StartMode, StartedRun, SubmitRequest};
 use dagmar_common::context::PythonPipeline;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
@@ -13,8 +13,9 @@ use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::{RunRecord, Submission, display};
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
 use dagmar_standalone::nested_runs;
-use dagmar_submission::RunOptions;
+use dagmar_submission::single_step::RecordedStep;
 use dagmar_submission::source::{PipelineFile, inherit_parameters};
+use dagmar_submission::{RunOptions, SubmissionBuilder};
 
 use crate::export_pipeline::export;
 use crate::failure::{CommandResult, Failure};
@@ -103,34 +104,95 @@ pub struct RunArguments {
 /// `has_target` is whether the user has chosen where to run: `--on`, `DAGMAR_ADDR` or `--local`.
 pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) -> CommandResult {
     session.set_quiet(arguments.verbosity.quiet);
-    let has_key = arguments.idempotency_key.is_some();
     if let Some((name, inherited)) = deployed::of_earlier_run(session, arguments)? {
         return deployed::execute(session, &name, inherited, arguments);
     }
+    if let Some(name) = deployed_name(session, arguments)? {
+        return deployed::execute(session, name, Default::default(), arguments);
+    }
 
-    match deployed::name(arguments) {
-        Some(name) if has_key || !session.service.shares_working_tree() => {
-            return deployed::execute(session, name, Default::default(), arguments);
-        }
-        _ if has_key => {
-            let message = "--idempotency-key only applies to a deployed pipeline";
-            let help = "--run-id ID    prevents a second run of a file";
-            return Err(Error::new(Code::Usage, message).with_help(help).into());
-        }
-        _ => {}
+    let builder = session
+        .submission_builder()
+        .with_options(run_options(arguments)?)?;
+    let (source, recorded_step) = load_source(session, &builder, arguments)?;
+    let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
+    if builder.needs_export(&pipeline) && !arguments.dry_run {
+        return export(session, &source, &pipeline, None, None, arguments.output);
     }
 
     let step = arguments.step.as_deref();
-    let debug = arguments.debug;
-    let builder = session.submission_builder().with_options(RunOptions {
+    let terminal = arguments.debug.then(terminal).transpose()?;
+    if step.is_some() || arguments.debug {
+        if !arguments.dry_run {
+            builder.upload_data(&mut pipeline)?;
+        }
+        pipeline = builder.select_step(&source, pipeline, step, recorded_step)?;
+    }
+
+    // A single step declares no parameters, and only its output is of interest.
+    let is_program = is_on_stdin(arguments) || source.python.is_some();
+    let is_single = (pipeline.is_inline && !is_program) || step.is_some();
+    if !arguments.verbosity.quiet && !is_single {
+        session.print_warnings(&pipeline.warnings);
+    }
+
+    let use_cached = match &arguments.use_cached {
+        Some(run) => Some(session.resolve_run("run", run)?),
+        None => None,
+    };
+    if arguments.dry_run {
+        let submission = builder.build_dry_run(pipeline, use_cached.is_some())?;
+        return dry_run(session, submission, use_cached, arguments.output);
+    }
+
+    if !has_target {
+        nested_runs::check_not_on_cluster()?;
+    }
+    let description = describe(&pipeline);
+    let submission = builder.build(pipeline)?;
+    let mode = start_mode(arguments, terminal);
+    let started = submit(session, submission, use_cached, mode)?;
+
+    if arguments.detach {
+        return follow::report_detached(session, &started.run, arguments.output);
+    }
+    follow_run(session, started, arguments, &description, is_single)
+}
+
+/// The name of the deployed pipeline to run; None if the arguments stand for a file or a command.
+fn deployed_name<'a>(
+    session: &Session,
+    arguments: &'a RunArguments,
+) -> Result<Option<&'a str>, Error> {
+    let has_key = arguments.idempotency_key.is_some();
+    match deployed::name(arguments) {
+        Some(name) if has_key || !session.service.shares_working_tree() => Ok(Some(name)),
+        _ if has_key => {
+            let message = "--idempotency-key only applies to a deployed pipeline";
+            let help = "--run-id ID    prevents a second run of a file";
+            Err(Error::new(Code::Usage, message).with_help(help))
+        }
+        _ => Ok(None),
+    }
+}
+
+fn run_options(arguments: &RunArguments) -> Result<RunOptions, Failure> {
+    Ok(RunOptions {
         run_id: arguments.run_id.as_deref().map(check_run_id).transpose()?,
         tag: arguments.tag.clone(),
         jobs: arguments.jobs,
         is_isolated: arguments.isolated,
-        is_interactive: debug,
-    })?;
+        is_interactive: arguments.debug,
+    })
+}
 
-    let (source, recorded_step) = match (&arguments.from, step) {
+/// The source, ready to compile. With `--from` and `--step`, also the record of that step.
+fn load_source(
+    session: &Session,
+    builder: &SubmissionBuilder<'_>,
+    arguments: &RunArguments,
+) -> Result<(PipelineSource, Option<RecordedStep>), Failure> {
+    let (mut source, recorded_step) = match (&arguments.from, &arguments.step) {
         (None, _) => (pipeline_source(session, arguments, None)?, None),
         (Some(from), None) => (source_from_run(session, arguments, from)?, None),
         (Some(from), Some(step)) => {
@@ -142,99 +204,76 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         }
     };
 
-    let mut source = PipelineSource {
-        is_traced: arguments.trace,
-        ..source
-    };
-    source.scheduled_time = arguments
-        .scheduled_time
-        .map(Into::into)
-        .or(source.scheduled_time);
+    source.is_traced = arguments.trace;
+    if let Some(time) = arguments.scheduled_time {
+        source.scheduled_time = Some(time.into());
+    }
     builder.load(&mut source)?;
 
     // A step also takes its own arguments, and the outputs of other steps.
-    source.rejects_undeclared &= step.is_none();
-    let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
-    if builder.needs_export(&pipeline) && !arguments.dry_run {
-        return export(session, &source, &pipeline, None, None, arguments.output);
-    }
+    source.rejects_undeclared &= arguments.step.is_none();
+    Ok((source, recorded_step))
+}
 
-    let terminal = debug.then(terminal).transpose()?;
-    if step.is_some() || debug {
-        if !arguments.dry_run {
-            builder.upload_data(&mut pipeline)?;
-        }
-        pipeline = builder.select_step(&source, pipeline, step, recorded_step)?;
+fn start_mode(arguments: &RunArguments, terminal: Option<PathBuf>) -> StartMode {
+    if arguments.detach {
+        return StartMode::Detached;
     }
-
-    // A single step declares no parameters, and only its output is of interest.
-    let is_program = is_on_stdin(arguments) || source.python.is_some();
-    let is_single = pipeline.is_inline && !is_program || step.is_some();
-    if !arguments.verbosity.quiet && !is_single {
-        session.print_warnings(&pipeline.warnings);
+    StartMode::Attached {
+        detail: Verbosity::from_flags(arguments.verbosity).detail(),
+        terminal,
     }
+}
 
-    let use_cached = arguments
-        .use_cached
-        .as_ref()
-        .map(|run| session.resolve_run("run", run));
-    let use_cached = use_cached.transpose()?;
-    if arguments.dry_run {
-        let submission = builder.build_dry_run(pipeline, use_cached.is_some())?;
-        return dry_run(session, submission, use_cached, arguments.output);
-    }
-    if !has_target {
-        nested_runs::check_not_on_cluster()?;
-    }
-    let description = describe(&pipeline);
-    let submission = builder.build(pipeline)?;
-
-    let verbosity = Verbosity::from_flags(arguments.verbosity);
-    let mode = if arguments.detach {
-        StartMode::Detached
-    } else {
-        StartMode::Attached {
-            detail: verbosity.detail(),
-            terminal,
-        }
-    };
-
+/// Starts the run, and reports what it reuses.
+fn submit(
+    session: &Session,
+    submission: Submission,
+    use_cached: Option<RunId>,
+    mode: StartMode,
+) -> Result<StartedRun, Error> {
     let reuse = use_cached.clone().map(ResultReuse::ValidResults);
     let started = session.service.submit(SubmitRequest {
         submission,
         reuse,
         mode,
     })?;
+
     if let (Some(earlier), Some(plan)) = (use_cached, &started.plan) {
         let reused = display::format_count(plan.reused_count, "result");
         session
             .notices()
             .info(format!("{}  reusing {reused} from {earlier}", started.run));
     }
-
     follow::report_start(session, &started);
-    if arguments.detach {
-        return follow::report_detached(session, &started.run, arguments.output);
-    }
+    Ok(started)
+}
+
+fn follow_run(
+    session: &Session,
+    started: StartedRun,
+    arguments: &RunArguments,
+    description: &str,
+    is_single_step: bool,
+) -> CommandResult {
+    let verbosity = Verbosity::from_flags(arguments.verbosity);
     if verbosity == Verbosity::Normal && session.err.is_live {
         session.hint(&format!("{}  {description}", started.run));
     }
 
     let mut session = session.clone();
     // A step that is being debugged has exclusive use of the terminal.
-    session.err.is_live &= !debug;
-    let has_output = arguments.logs || is_single && !arguments.verbosity.quiet && !debug;
-    follow::to_end(
-        &session,
-        started,
-        FollowOptions {
-            verbosity,
-            has_output,
-            earlier: None,
-            format: arguments.output,
-            has_result: true,
-        },
-    )
+    session.err.is_live &= !arguments.debug;
+
+    let has_output_by_default = is_single_step && !arguments.verbosity.quiet && !arguments.debug;
+    let options = FollowOptions {
+        verbosity,
+        has_output: arguments.logs || has_output_by_default,
+        earlier: None,
+        format: arguments.output,
+        has_result: true,
+    };
+    follow::to_end(&session, started, options)
 }
 
 fn dry_run(
@@ -337,7 +376,7 @@ fn from_program(
     let pipeline = arguments
         .stdin_pipeline
         .clone()
-        .filter(|it| !it.is_empty() && name.is_file());
+        .filter(|pipeline| !pipeline.is_empty() && name.is_file());
     source.python = pipeline.map(|name| PythonPipeline {
         name,
         ..PythonPipeline::default()

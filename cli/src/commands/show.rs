@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
-use dagmar_api::collect_metrics;
+use dagmar_api::{RunLog, RunLogEntries, collect_metrics};
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode;
 use dagmar_common::record::json::StepIndex;
-use dagmar_common::record::{RunLogEntry, RunState, RunSummary, display};
+use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunState, RunSummary, display};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
@@ -19,12 +20,11 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::follow::retry_hint;
 use crate::options::OutputFormat;
-use crate::render;
-use crate::render::environment;
 use crate::render::failure_report::Failures;
 use crate::render::metrics::Metrics;
 use crate::render::runs::{self, Origin, StepTable};
 use crate::render::text::escaped;
+use crate::render::{self, Screen, environment};
 use crate::session::{RunTarget, Session, print_json, print_lines};
 
 /// The process of a local run may hold its lock for a moment after it was killed.
@@ -135,125 +135,207 @@ fn files_to_review(session: &Session, target: &RunTarget) -> Result<Vec<String>,
     Ok(lines)
 }
 
-fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
-    let run = &target.run;
-    let screen = &session.out;
-    let run_log = session.service.run_log(run)?;
-    let summary = RunSummary::of(&run_log.record, run_log.record.context.pipeline());
-    let state = summary.state();
-    let mut steps = StepTable::new(state, target.path.is_some());
-    let mut failures = Failures::default();
-    let mut metrics = Metrics::default();
-    let mut filter = target.filter();
-    let mut attempts = Vec::new();
-    let mut usage = Vec::new();
-    let context = &run_log.record.context;
-    let mut is_single_step = false;
-    let mut step_code = None;
-    for entry in run_log.entries {
-        filter.apply(entry?, &mut |entry| {
-            if let RunLogEntry::Node(node) = &entry
-                && target.path.as_deref() == Some(&*node.path)
-            {
-                attempts = runs::attempts(node, screen);
-                is_single_step = node.frame_count == 0;
-                let attempt = target
-                    .attempt
-                    .map_or(node.attempts.last(), |it| node.attempt(it));
-                usage = attempt.map(runs::usage).unwrap_or_default();
-                step_code = attempt
-                    .and_then(|it| node.code_identity(context, &context.code_identities, it));
-            }
+/// What one pass over the entries of a run log finds.
+struct Findings<'a> {
+    steps: StepTable,
+    failures: Failures,
+    metrics: Metrics,
+    selected: SelectedStep<'a>,
+}
 
-            failures.push(&entry);
-            metrics.push(&entry);
-            steps.push(&entry);
-            Ok::<(), Error>(())
-        })?;
+impl<'a> Findings<'a> {
+    fn read(
+        entries: RunLogEntries,
+        target: &RunTarget,
+        state: RunState,
+        context: &'a RunContext,
+        screen: &Screen,
+    ) -> Result<Self, Error> {
+        let mut findings = Findings {
+            steps: StepTable::new(state, target.path.is_some()),
+            failures: Failures::default(),
+            metrics: Metrics::default(),
+            selected: SelectedStep::default(),
+        };
+
+        let mut filter = target.filter();
+        for entry in entries {
+            filter.apply(entry?, &mut |entry| {
+                if let RunLogEntry::Node(node) = &entry
+                    && target.path.as_deref() == Some(&*node.path)
+                {
+                    findings.selected = SelectedStep::new(node, target.attempt, context, screen);
+                }
+                findings.failures.push(&entry);
+                findings.metrics.push(&entry);
+                findings.steps.push(&entry);
+                Ok::<(), Error>(())
+            })?;
+        }
+        filter.check_found(&target.run)?;
+        Ok(findings)
     }
+}
 
-    filter.check_found(run)?;
-    let details = target
-        .path
-        .as_deref()
-        .filter(|_| is_single_step)
-        .map(|path| {
-            let run_id = run.to_string();
-            let path = format_step_path(path);
-            session.service.step(v1::GetStepRequest { run_id, path })
-        });
-    let details = details.transpose()?.unwrap_or_default();
+/// What is shown only of the step that the target names.
+#[derive(Default)]
+struct SelectedStep<'a> {
+    /// False for a composite that has frames.
+    is_single: bool,
+    attempt_lines: Vec<String>,
+    usage_lines: Vec<String>,
+    code: Option<&'a CodeIdentity>,
+}
+
+impl<'a> SelectedStep<'a> {
+    fn new(
+        node: &NodeRecord,
+        attempt: Option<u32>,
+        context: &'a RunContext,
+        screen: &Screen,
+    ) -> Self {
+        let attempt = match attempt {
+            Some(number) => node.attempt(number),
+            None => node.attempts.last(),
+        };
+        SelectedStep {
+            is_single: node.frame_count == 0,
+            attempt_lines: runs::attempts(node, screen),
+            usage_lines: attempt.map(runs::usage).unwrap_or_default(),
+            code: attempt
+                .and_then(|attempt| node.code_identity(context, &context.code_identities, attempt)),
+        }
+    }
+}
+
+fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
+    let screen = &session.out;
+    let RunLog {
+        record,
+        graph,
+        entries,
+    } = session.service.run_log(&target.run)?;
+    let context = &record.context;
+    let summary = RunSummary::of(&record, context.pipeline());
+    let state = summary.state();
+
+    let Findings {
+        steps,
+        failures,
+        metrics,
+        selected,
+    } = Findings::read(entries, target, state, context, screen)?;
+    let details = match &target.path {
+        Some(path) if selected.is_single => session.service.step(v1::GetStepRequest {
+            run_id: target.run.to_string(),
+            path: format_step_path(path),
+        })?,
+        _ => v1::GetStepResponse::default(),
+    };
 
     let origin = Origin {
-        parameters: &run_log.record.initial_parameters,
-        code: step_code.map_or(&context.code_identities[..], std::slice::from_ref),
-        submitter: run_log.record.context.submitter.as_ref(),
+        parameters: &record.initial_parameters,
+        code: selected
+            .code
+            .map_or(&context.code_identities[..], std::slice::from_ref),
+        submitter: context.submitter.as_ref(),
         trigger: &context.describe_trigger(),
     };
     let mut lines = runs::header(&summary, &origin, screen);
     lines.extend(command_lines(&details.command));
-    lines.extend(usage);
-    let result = runs::result(&run_log.record, &run_log.graph).filter(|_| target.path.is_none());
-    lines.extend(result.map(|result| format!("  result      {result}")));
-    if summary.ended_at.is_none()
-        && state != RunState::Interrupted
-        && let Some(eta) = session.service.eta(run)?
+    lines.extend(selected.usage_lines);
+    if target.path.is_none()
+        && let Some(result) = runs::result(&record, &graph)
     {
-        lines.push(format!(
-            "  eta         {}",
-            display::format_eta(eta, clock::wall())
-        ));
+        lines.push(format!("  result      {result}"));
     }
-
+    lines.extend(eta_line(session, target, &summary)?);
     lines.push(String::new());
-    let needs_graph = steps.has_composites() || target.path.is_some();
-    let graph = needs_graph.then(|| decode(&run_log.graph).ok()).flatten();
-    let index = graph.as_ref().map(StepIndex::of);
-    let step = index.as_ref().zip(target.path.as_deref());
-    if let Some(description) = step.and_then(|(index, path)| index.description(path)) {
-        lines.extend(description.lines().map(escaped));
-        lines.push(String::new());
-    }
 
-    lines.extend(steps.lines(index.as_ref(), screen));
-    lines.extend(attempts);
+    lines.extend(step_lines(steps, &graph, target, screen));
+    lines.extend(selected.attempt_lines);
     if matches!(state, RunState::AwaitingApproval | RunState::Paused) {
         lines.extend(files_to_review(session, target)?);
     }
-    if let Some(found) = details.environment.filter(|it| !it.system.is_empty()) {
-        lines.extend([String::new(), environment::summary(&found)]);
+    if let Some(found) = &details.environment
+        && !found.system.is_empty()
+    {
+        lines.extend([String::new(), environment::summary(found)]);
     }
 
+    lines.extend(metric_lines(session, target, metrics));
+    lines.extend(closing_lines(session, target, &summary, failures));
+    Ok(lines.iter().map(|line| session.suggesting(line)).collect())
+}
+
+fn eta_line(
+    session: &Session,
+    target: &RunTarget,
+    summary: &RunSummary,
+) -> Result<Option<String>, Error> {
+    if summary.ended_at.is_some() || summary.state() == RunState::Interrupted {
+        return Ok(None);
+    }
+    let eta = session.service.eta(&target.run)?;
+    Ok(eta.map(|eta| format!("  eta         {}", display::format_eta(eta, clock::wall()))))
+}
+
+/// The table of steps, below the description of the selected one.
+fn step_lines(steps: StepTable, graph: &[u8], target: &RunTarget, screen: &Screen) -> Vec<String> {
+    let graph = if steps.has_composites() || target.path.is_some() {
+        decode(graph).ok()
+    } else {
+        None
+    };
+    let index = graph.as_ref().map(StepIndex::of);
+
+    let mut lines = Vec::new();
+    if let Some(index) = &index
+        && let Some(path) = &target.path
+        && let Some(description) = index.description(path)
+    {
+        lines.extend(description.lines().map(escaped));
+        lines.push(String::new());
+    }
+    lines.extend(steps.lines(index.as_ref(), screen));
+    lines
+}
+
+fn metric_lines(session: &Session, target: &RunTarget, mut metrics: Metrics) -> Vec<String> {
     if metrics.needs_logs() {
-        let path = format_step_path(target.path.as_deref().unwrap_or_default());
         let request = v1::GetMetricsRequest {
-            run_id: run.to_string(),
-            path,
+            run_id: target.run.to_string(),
+            path: format_step_path(target.path.as_deref().unwrap_or_default()),
             ..Default::default()
         };
         // The run can be shown without them.
         let response = session.service.metrics(&request).and_then(collect_metrics);
         metrics.add_from_logs(&response.unwrap_or_default().attempts);
     }
+    metrics.lines()
+}
 
-    lines.extend(metrics.lines());
+/// The failures, and the commands that continue the run.
+fn closing_lines(
+    session: &Session,
+    target: &RunTarget,
+    summary: &RunSummary,
+    failures: Failures,
+) -> Vec<String> {
+    let run = &target.run;
     let retry = retry_hint(run, summary.status, failures.first_unknown_step());
     let bundle = session.bundle.as_ref().map(|bundle| bundle.file.as_str());
-    lines.extend(failures.lines(bundle.unwrap_or(run.as_str()), screen));
-    let next = match (bundle, retry) {
-        _ if state == RunState::Interrupted => vec![format!("  next   dagmar resume {run}")],
-        (Some(file), Some(retry)) => {
-            vec![
-                format!("  next   dagmar import {}", shell_quote(file)),
-                retry,
-            ]
-        }
-        (_, retry) => Vec::from_iter(retry),
-    };
+    let mut lines = failures.lines(bundle.unwrap_or(run.as_str()), &session.out);
 
-    if !next.is_empty() {
+    if summary.state() == RunState::Interrupted {
         lines.push(String::new());
-        lines.extend(next);
+        lines.push(format!("  next   dagmar resume {run}"));
+    } else if let Some(retry) = retry {
+        lines.push(String::new());
+        if let Some(file) = bundle {
+            lines.push(format!("  next   dagmar import {}", shell_quote(file)));
+        }
+        lines.push(retry);
     }
-    Ok(lines.iter().map(|line| session.suggesting(line)).collect())
+    lines
 }

@@ -58,7 +58,7 @@ pub fn execute(session: &Session, arguments: &UiArguments) -> CommandResult {
 fn open_browser(link: &str, port: u16) -> Option<Redirect> {
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY"]
         .iter()
-        .any(|it| std::env::var_os(it).is_some());
+        .any(|variable| std::env::var_os(variable).is_some());
     let program = if cfg!(target_os = "macos") {
         "open"
     } else {

@@ -51,7 +51,8 @@ pub fn json(record: &v1::AuditRecord) -> Json {
 
 fn details(record: &v1::AuditRecord) -> String {
     let mut parts = Vec::from_iter((record.count > 1).then(|| format!("{} calls", record.count)));
-    let namespace = non_empty(&record.namespace).filter(|it| *it != Namespace::DEFAULT.as_str());
+    let namespace =
+        non_empty(&record.namespace).filter(|namespace| *namespace != Namespace::DEFAULT.as_str());
     parts.extend(namespace.map(|namespace| format!("namespace={namespace}")));
     for (name, value) in BTreeMap::from_iter(&record.details) {
         parts.push(format!("{name}={}", shell_quote(value)));

@@ -70,15 +70,22 @@ impl CacheReport {
             .attempts
             .last()
             .is_some_and(|attempt| self.retried_at.is_none_or(|at| attempt.started_at >= at));
-        let status = CacheStatus::find(&node.outputs).filter(|_| is_new);
-        let Some(status) = status else { return };
+        if !is_new {
+            return;
+        }
+        let Some(status) = CacheStatus::find(&node.outputs) else {
+            return;
+        };
+
         self.total.add(&status, count);
         let wildcard = item_wildcard_name(path);
         if let Some(name) = &wildcard {
-            if self.repeated.len() < STEPS_MAX && self.repeated.iter().all(|it| it.0 != *name) {
+            if self.repeated.len() < STEPS_MAX
+                && self.repeated.iter().all(|(known, _)| known != name)
+            {
                 self.repeated.push((name.clone(), Lookups::default()));
             }
-            if let Some((_, lookups)) = self.repeated.iter_mut().find(|it| it.0 == *name) {
+            if let Some((_, lookups)) = self.repeated.iter_mut().find(|(known, _)| known == name) {
                 lookups.add(&status, count);
             }
         }
@@ -128,7 +135,7 @@ impl CacheReport {
         {
             lines.push(format!("{name} was not cached: {}", escaped(reason)));
             let trace = trace.and_then(&load);
-            if trace.is_some_and(|it| it.doubts.is_empty() && !it.connections.is_empty()) {
+            if trace.is_some_and(|trace| trace.doubts.is_empty() && !trace.connections.is_empty()) {
                 let fix = "cache: {network: ignore}    ignores remote changes; see also `ttl`";
                 lines.push(format!("  fix    {fix}"));
             } else {

@@ -35,7 +35,13 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
     let faulty = members
         .iter()
         .filter(|member| !member.store_error.is_empty());
-    let faults = faulty.map(|it| format!("{}: {}", escaped(&it.address), escaped(&it.store_error)));
+    let faults = faulty.map(|member| {
+        format!(
+            "{}: {}",
+            escaped(&member.address),
+            escaped(&member.store_error)
+        )
+    });
     table.lines(screen).into_iter().chain(faults).collect()
 }
 

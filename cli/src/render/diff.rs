@@ -21,7 +21,7 @@ pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
         && diff
             .causes
             .iter()
-            .all(|it| it.relevance() == Relevance::Unrelated)
+            .all(|cause| cause.relevance() == Relevance::Unrelated)
     {
         lines.extend([String::new(), "no recorded input differs".to_owned()]);
     }
@@ -89,7 +89,7 @@ fn add_causes(
         lines.extend(
             text.by_ref()
                 .take(DIFF_LINES_MAX)
-                .map(|it| format!("    {}", escaped(it))),
+                .map(|line| format!("    {}", escaped(line))),
         );
         if let more @ 1.. = text.count() {
             lines.push(format!("    and {more} more lines"));
@@ -122,8 +122,7 @@ fn cause_line(cause: &Cause) -> String {
 }
 
 pub fn to_json(diff: &DiffRunsResponse) -> Json {
-    let difference =
-        |it: &Difference| json!({ "subject": it.subject, "left": it.left, "right": it.right });
+    let difference = |difference: &Difference| json!({ "subject": difference.subject, "left": difference.left, "right": difference.right });
     let cause = |cause: &Cause| {
         let label = |name: &str, prefix| json!(name.trim_start_matches(prefix).to_lowercase());
         let text = |text: &str| {

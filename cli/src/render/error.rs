@@ -56,7 +56,8 @@ pub fn json_of_program_error(error: &Error) -> serde_json::Value {
 pub fn json_of_diagnostics(diagnostics: &Diagnostics) -> Vec<serde_json::Value> {
     let to_json = |diagnostic: &Diagnostic| {
         let location = diagnostic.location.as_ref();
-        let location = location.map(|it| format!("{}:{}:{}", it.file, it.line, it.column));
+        let location = location
+            .map(|location| format!("{}:{}:{}", location.file, location.line, location.column));
         serde_json::json!({
             "code": diagnostic.code.to_string(),
             "severity": if diagnostic.severity == Severity::Error { "error" } else { "warning" },

@@ -112,10 +112,10 @@ impl Failures {
             let last = failure.node.attempts.last();
             last.is_some_and(|attempt| attempt.status == AttemptStatus::Unknown)
         };
-        let first = self
-            .shown
-            .first()
-            .filter(|_| self.shown.iter().all(is_unknown))?;
+        if !self.shown.iter().all(is_unknown) {
+            return None;
+        }
+        let first = self.shown.first()?;
         Some(format_step_path(&first.node.path))
     }
 

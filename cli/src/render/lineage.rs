@@ -54,9 +54,12 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
     if !lineage.other_versions.is_empty() {
         lines.extend([String::new(), format!("other versions of {name}")]);
         let versions = lineage.other_versions.iter();
-        lines.extend(
-            versions.map(|it| format!("  {:.8}  read by {}/{}", it.sha256, it.run_id, it.step)),
-        );
+        lines.extend(versions.map(|version| {
+            format!(
+                "  {:.8}  read by {}/{}",
+                version.sha256, version.run_id, version.step
+            )
+        }));
     }
 
     if !lineage.untraced_runs.is_empty() {
@@ -185,8 +188,7 @@ pub fn to_json(lineage: &v1::GetLineageResponse) -> Json {
         })
     };
 
-    let version =
-        |it: &v1::FileVersion| json!({ "run_id": it.run_id, "step": it.step, "sha256": it.sha256 });
+    let version = |version: &v1::FileVersion| json!({ "run_id": version.run_id, "step": version.step, "sha256": version.sha256 });
     json!({
         "artifact": lineage.artifact.as_ref().map(artifact_json),
         "steps": Json::from_iter(lineage.steps.iter().map(step)),

@@ -86,9 +86,10 @@ pub fn token_table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String
             0 => "-".to_owned(),
             max => format!("{}/{max}", token.use_count),
         };
-        let end = expiry(token)
-            .filter(|_| !token.revoked)
-            .unwrap_or_else(|| "revoked".to_owned());
+        let end = match expiry(token) {
+            Some(time) if !token.revoked => time,
+            _ => "revoked".to_owned(),
+        };
         let cells = [&token.id, member, &token.kind, &uses, &token.creator, &end];
         table.row(cells.map(|text| Cell::plain(&escaped(text))).into());
     }

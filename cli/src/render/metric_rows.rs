@@ -64,7 +64,7 @@ impl MetricRow {
             metrics: attempt
                 .metrics
                 .into_iter()
-                .map(|it| (it.name.clone(), it))
+                .map(|metric| (metric.name.clone(), metric))
                 .collect(),
             error: attempt.error,
         }
@@ -114,7 +114,7 @@ pub fn merge_steps(rows: Vec<MetricRow>) -> Vec<MetricRow> {
     let mut merged: Vec<MetricRow> = Vec::new();
     for mut row in rows {
         let fits = |other: &&mut MetricRow| {
-            let agrees = |(name, json)| other.arguments.get(name).is_none_or(|it| it == json);
+            let agrees = |(name, json)| other.arguments.get(name).is_none_or(|own| own == json);
             !other.is_item()
                 && other.status == row.status
                 && row.arguments.iter().all(agrees)
@@ -127,7 +127,7 @@ pub fn merge_steps(rows: Vec<MetricRow>) -> Vec<MetricRow> {
         let same_run = merged
             .iter_mut()
             .rev()
-            .take_while(|it| !row.is_item() && it.run == row.run);
+            .take_while(|other| !row.is_item() && other.run == row.run);
         match same_run.filter(fits).last() {
             Some(other) => {
                 other.step += &format!(", {}", row.step);
@@ -164,12 +164,16 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
 
     for name in metric_names(rows) {
         columns.push(column(name, &|row| {
-            row.metrics.get(name).map(|it| value(&it.last_json))
+            row.metrics.get(name).map(|metric| value(&metric.last_json))
         }));
         columns.push(column("", &|row| {
             let metric = row.metrics.get(name).filter(|metric| metric.count > 1)?;
-            let curve = sparkline(metric).filter(|_| screen.has_symbols);
-            Some(curve.unwrap_or_else(|| format!("(of {})", metric.count)))
+            if screen.has_symbols
+                && let Some(curve) = sparkline(metric)
+            {
+                return Some(curve);
+            }
+            Some(format!("(of {})", metric.count))
         }));
     }
 
@@ -258,7 +262,9 @@ pub fn write_json(
         write_values(
             &mut json,
             "metrics",
-            row.metrics.iter().map(|it| (it.0, &it.1.last_json)),
+            row.metrics
+                .iter()
+                .map(|(name, metric)| (name, &metric.last_json)),
         )?;
         if has_series {
             json.object_field("series")?;
@@ -366,7 +372,7 @@ mod tests {
             status: v1::AttemptStatus::Succeeded.into(),
             arguments_json: arguments
                 .iter()
-                .map(|it| (it.0.to_owned(), it.1.to_owned()))
+                .map(|&(name, json)| (name.to_owned(), json.to_owned()))
                 .collect(),
             metrics: vec![metric],
             ..v1::AttemptMetrics::default()

@@ -69,13 +69,13 @@ impl Metrics {
     pub fn add_from_logs(&mut self, attempts: &[v1::AttemptMetrics]) {
         for (path, name) in std::mem::take(&mut self.unsummarized) {
             let step = format_step_path(&path);
-            let Some(attempt) = attempts.iter().find(|it| it.step == step) else {
+            let Some(attempt) = attempts.iter().find(|attempt| attempt.step == step) else {
                 continue;
             };
             let values = attempt
                 .metrics
                 .iter()
-                .map(|it| describe(&it.name, &it.last_json, it.count));
+                .map(|metric| describe(&metric.name, &metric.last_json, metric.count));
             if !attempt.metrics.is_empty() {
                 self.add(&path, name, values.collect::<Vec<_>>().join("  "));
             }
@@ -135,8 +135,11 @@ fn describe(name: &str, json: &str, count: u64) -> String {
 /// A value for a terminal: text without quotes, and a long fraction rounded.
 pub fn format_value(json: &str) -> String {
     let is_long_fraction = json.contains('.') && json.len() > DIGITS + 2;
-    let number = json.parse::<f64>().ok().filter(|_| is_long_fraction);
-    match number.and_then(|number| format!("{number:.*e}", DIGITS - 1).parse::<f64>().ok()) {
+    let rounded = match json.parse::<f64>() {
+        Ok(number) if is_long_fraction => format!("{number:.*e}", DIGITS - 1).parse::<f64>().ok(),
+        _ => None,
+    };
+    match rounded {
         Some(rounded) if (1e-4..1e9).contains(&rounded.abs()) => rounded.to_string(),
         Some(rounded) => format!("{rounded:e}"),
         None => escaped(&Value::from_raw_json(json).unquoted()),

@@ -35,7 +35,7 @@ pub fn lines(
 
     let mut shown: Vec<_> = parameters
         .iter()
-        .filter(|it| it.default.is_none() && !it.is_bound)
+        .filter(|parameter| parameter.default.is_none() && !parameter.is_bound)
         .collect();
     if shown.is_empty() {
         shown.extend(parameters.first());
@@ -76,7 +76,7 @@ fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> (St
         .settings
         .partition
         .as_ref()
-        .filter(|it| it.name == parameter.name);
+        .filter(|partition| partition.name == parameter.name);
     let last = || {
         Some(format!(
             "the last complete {}",

@@ -53,96 +53,85 @@ pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> 
 
 pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> {
     let pipeline = &found.pipeline.clone().unwrap_or_default();
-    let name = escaped(&pipeline.name);
-    let version = pipeline.version.clone().unwrap_or_default();
-    let mut lines = vec![format!(
-        "{}  version {}",
-        screen.bold(&name),
-        version.number
-    )];
-    let mut field = |label: &str, values: &[String]| {
-        let values = values.iter().filter(|value| !value.is_empty()).enumerate();
-        lines.extend(values.map(|(index, value)| {
+    let name = screen.bold(&escaped(&pipeline.name));
+    let mut lines = vec![format!("{name}  version {}", version_number(pipeline))];
+
+    for (label, values) in fields(found, pipeline) {
+        let values = values.iter().filter(|value| !value.is_empty());
+        for (index, value) in values.enumerate() {
             let label = padded(if index == 0 { label } else { "" }, LABEL_WIDTH);
-            format!("  {label}{}", escaped(value))
-        }));
-    };
-
-    field(
-        "description",
-        &pipeline
-            .description
-            .lines()
-            .map(str::to_owned)
-            .collect::<Vec<_>>(),
-    );
-    field(
-        "source",
-        &[format!("{} in {}", version.file, version.project)],
-    );
-    if !pipeline.paused_by.is_empty() {
-        let by = &pipeline.paused_by;
-        field(
-            "paused",
-            &[format!(
-                "by {by}; to continue: dagmar pipeline resume {name}"
-            )],
-        );
+            lines.push(format!("  {label}{}", escaped(value)));
+        }
     }
 
-    field("errors", &pipeline.errors);
-    field("triggers", &triggers(pipeline));
-    field("next run", &[next_run(pipeline)]);
-    field("waiting for", &[found.waiting_for.join(", ")]);
-    field("downstream", &[found.downstream.join(", ")]);
-    if !pipeline.partition_name.is_empty() {
-        let name = &pipeline.partition_name;
-        let period = &pipeline.partition_period;
-        field(
-            "partition",
-            &[format!(
-                "{name}, every {period} from {} in {}",
-                pipeline.first_partition, pipeline.partition_time_zone
-            )],
-        );
-    }
-
-    field(
-        "max runs",
-        pipeline.max_runs.map(|limit| limit.to_string()).as_slice(),
-    );
-    field(
-        "deadline",
-        pipeline
-            .deadline
-            .as_ref()
-            .map(|it| format_span_short(span(it)))
-            .as_slice(),
-    );
-    field(
-        "parameters",
-        &found.parameters.iter().map(assignment).collect::<Vec<_>>(),
-    );
-    field("runs", &[activity(pipeline), found.active_runs.join(", ")]);
-    let last = pipeline.last_run.as_ref();
-    let last = last.map(|run| format!("{}  {}", run.run_id, run_cell(run).text));
-    field("last run", last.as_slice());
-
-    let mut section = |table: Vec<String>| {
+    let latest_backfills = &found.backfills[..found.backfills.len().min(HISTORY_MAX)];
+    let tables = [
+        version_table(pipeline, &found.versions, screen),
+        partition_table(&found.partitions, screen),
+        backfills::table(latest_backfills, screen),
+    ];
+    for table in tables {
         // A table without rows has only its header.
         if table.len() > 1 {
             lines.push(String::new());
             lines.extend(table);
         }
-    };
-
-    section(version_table(pipeline, &found.versions, screen));
-    section(partition_table(&found.partitions, screen));
-    section(backfills::table(
-        &found.backfills[..found.backfills.len().min(HISTORY_MAX)],
-        screen,
-    ));
+    }
     lines
+}
+
+/// The labels of `pipeline show`, each with its lines.
+fn fields(
+    found: &v1::GetPipelineResponse,
+    pipeline: &v1::PipelineSummary,
+) -> Vec<(&'static str, Vec<String>)> {
+    let description = pipeline.description.lines().map(str::to_owned).collect();
+    let version = pipeline.version.clone().unwrap_or_default();
+    let source = format!("{} in {}", version.file, version.project);
+    let paused = (!pipeline.paused_by.is_empty()).then(|| {
+        format!(
+            "by {}; to continue: dagmar pipeline resume {}",
+            pipeline.paused_by,
+            escaped(&pipeline.name)
+        )
+    });
+    let partition = (!pipeline.partition_name.is_empty()).then(|| {
+        format!(
+            "{}, every {} from {} in {}",
+            pipeline.partition_name,
+            pipeline.partition_period,
+            pipeline.first_partition,
+            pipeline.partition_time_zone
+        )
+    });
+    let max_runs = pipeline.max_runs.map(|limit| limit.to_string());
+    let deadline = pipeline
+        .deadline
+        .as_ref()
+        .map(|deadline| format_span_short(span(deadline)));
+    let parameters = found.parameters.iter().map(assignment).collect();
+    let runs = vec![activity(pipeline), found.active_runs.join(", ")];
+    let last_run = pipeline
+        .last_run
+        .as_ref()
+        .map(|run| format!("{}  {}", run.run_id, run_cell(run).text));
+
+    vec![
+        ("description", description),
+        ("source", vec![source]),
+        ("paused", Vec::from_iter(paused)),
+        ("errors", pipeline.errors.clone()),
+        ("triggers", triggers(pipeline)),
+        ("next run", vec![next_run(pipeline)]),
+        ("waiting for", vec![found.waiting_for.join(", ")]),
+        ("downstream", vec![found.downstream.join(", ")]),
+        ("partition", Vec::from_iter(partition)),
+        ("max runs", Vec::from_iter(max_runs)),
+        ("deadline", Vec::from_iter(deadline)),
+        ("parameters", parameters),
+        ("runs", runs),
+        ("last run", Vec::from_iter(last_run)),
+    ]
 }
 
 fn version_table(
@@ -294,7 +283,7 @@ fn activity(pipeline: &v1::PipelineSummary) -> String {
 }
 
 fn assignment(parameter: &v1::NamedValue) -> String {
-    let value = Value::parse(&parameter.json).map(|it| describe_references(&it).unquoted());
+    let value = Value::parse(&parameter.json).map(|value| describe_references(&value).unquoted());
     let value = value.unwrap_or_else(|_| parameter.json.clone());
     format!("{}={}", parameter.name, truncate(&value, VALUE_WIDTH_MAX))
 }

@@ -27,15 +27,12 @@ pub fn lines(plan: &RunPlan) -> Vec<String> {
         .max()
         .unwrap_or_default();
     let steps = plan.steps.iter().zip(&names).map(|(step, name)| {
-        let total = plan
-            .worker_count
-            .filter(|_| matches!(step.action(), StepAction::Run | StepAction::Unknown));
-        let workers = total.map(|total| format!("  ({})", workers(step, total)));
-        escaped(&format!(
-            "{name:width$}  {}{}",
-            action(step),
-            workers.unwrap_or_default()
-        ))
+        let may_run = matches!(step.action(), StepAction::Run | StepAction::Unknown);
+        let workers = match plan.worker_count {
+            Some(total) if may_run => format!("  ({})", workers(step, total)),
+            _ => String::new(),
+        };
+        escaped(&format!("{name:width$}  {}{workers}", action(step)))
     });
     let files = files.chain(more(plan.omitted_file_count, "more file"));
     let steps = steps.chain(more(plan.omitted_step_count, "more step"));

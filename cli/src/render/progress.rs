@@ -207,8 +207,10 @@ fn header(
     screen: &Screen,
 ) -> String {
     let elapsed = format_seconds(now.since(summary.submitted_at));
-    let estimate = estimate.filter(|_| summary.hold.is_none());
-    let estimate = estimate.map(|text| format!(", {text}")).unwrap_or_default();
+    let estimate = match estimate {
+        Some(text) if summary.hold.is_none() => format!(", {text}"),
+        _ => String::new(),
+    };
     let mut line = Line::marked("", mark_of_run(summary.status), screen);
     let name = summary.run_id.as_str();
     let mut times = format!("  {elapsed} elapsed{estimate}");
@@ -322,12 +324,11 @@ fn push_bar(line: &mut Line<'_>, map: &StepProgress, bar_width: usize) {
 
 /// The duration and details of a step without a bar: `1.5s  attempt 2`.
 fn push_state(line: &mut Line<'_>, step: &StepProgress, now: WallTime) {
-    let duration = step.duration.or_else(|| {
-        let is_running = step.status == NodeStatus::Leased;
-        step.started_at
-            .filter(|_| is_running)
-            .map(|started_at| now.since(started_at))
-    });
+    let is_running = step.status == NodeStatus::Leased;
+    let duration = match (step.duration, step.started_at) {
+        (None, Some(started_at)) if is_running => Some(now.since(started_at)),
+        (duration, _) => duration,
+    };
     if let Some(duration) = duration {
         line.push(
             PLAIN,

@@ -176,14 +176,9 @@ pub fn markdown(reports: &[Report]) -> Vec<String> {
     let mut lines = vec![
         format!("### Results on {}", summary(reports)),
         String::new(),
+        "| Run | Verdict | Changed outputs | Steps |".to_owned(),
+        "|---|---|---|---|".to_owned(),
     ];
-    lines.extend(
-        [
-            "| Run | Verdict | Changed outputs | Steps |",
-            "|---|---|---|---|",
-        ]
-        .map(str::to_owned),
-    );
     for report in reports {
         let run = code(&report.original_run_id);
         let verdict = verdict_label(report.verdict());
@@ -194,61 +189,66 @@ pub fn markdown(reports: &[Report]) -> Vec<String> {
         ));
     }
 
-    for report in reports
+    for report in reports {
+        if report.verdict() != ReproductionVerdict::Same {
+            lines.push(String::new());
+            lines.push(format!("#### {}", code(&report.original_run_id)));
+            lines.extend(markdown_differences(report));
+            lines.extend(markdown_caveats(report));
+        }
+    }
+    lines
+}
+
+fn markdown_differences(report: &Report) -> Vec<String> {
+    if report.different_count == 0 {
+        return Vec::new();
+    }
+
+    let mut lines = vec![
+        String::new(),
+        "| Step | Output | Before | After |".to_owned(),
+        "|---|---|---|---|".to_owned(),
+    ];
+    for output in differences(report).take(MARKDOWN_ROWS_MAX) {
+        let step = code(&output.step);
+        let name = code(&output.name);
+        let [before, after] = values(output).map(|value| code(&value));
+        lines.push(format!("| {step} | {name} | {before} | {after} |"));
+    }
+
+    let more = report
+        .different_count
+        .saturating_sub(MARKDOWN_ROWS_MAX as u64);
+    if more > 0 {
+        lines.push(format!("| | and {more} more | | |"));
+    }
+    lines
+}
+
+fn markdown_caveats(report: &Report) -> Vec<String> {
+    let caveats: Vec<_> = report
+        .caveats
         .iter()
-        .filter(|report| report.verdict() != ReproductionVerdict::Same)
-    {
-        lines.extend([
-            String::new(),
-            format!("#### {}", code(&report.original_run_id)),
-        ]);
-        if report.different_count > 0 {
-            lines.extend(
-                [
-                    "",
-                    "| Step | Output | Before | After |",
-                    "|---|---|---|---|",
-                ]
-                .map(str::to_owned),
-            );
-            for output in differences(report).take(MARKDOWN_ROWS_MAX) {
-                let [before, after] = values(output).map(|value| code(&value));
-                lines.push(format!(
-                    "| {} | {} | {before} | {after} |",
-                    code(&output.step),
-                    code(&output.name)
-                ));
-            }
+        .filter(|caveat| caveat.prevents_verification)
+        .collect();
+    if caveats.is_empty() {
+        return Vec::new();
+    }
 
-            if let more @ 1.. = report
-                .different_count
-                .saturating_sub(MARKDOWN_ROWS_MAX as u64)
-            {
-                lines.push(format!("| | and {more} more | | |"));
-            }
-        }
+    let mut lines = vec![String::new(), "Not verified:".to_owned(), String::new()];
+    for caveat in caveats.iter().take(MARKDOWN_ROWS_MAX) {
+        let step = if caveat.step.is_empty() {
+            String::new()
+        } else {
+            code(&caveat.step) + " "
+        };
+        lines.push(format!("- {step}{}", plain(&caveat.message)));
+    }
 
-        let caveats: Vec<_> = report
-            .caveats
-            .iter()
-            .filter(|it| it.prevents_verification)
-            .collect();
-        if !caveats.is_empty() {
-            lines.extend(["", "Not verified:", ""].map(str::to_owned));
-        }
-
-        for caveat in caveats.iter().take(MARKDOWN_ROWS_MAX) {
-            let step = if caveat.step.is_empty() {
-                String::new()
-            } else {
-                code(&caveat.step) + " "
-            };
-            lines.push(format!("- {step}{}", plain(&caveat.message)));
-        }
-
-        if let more @ 1.. = caveats.len().saturating_sub(MARKDOWN_ROWS_MAX) {
-            lines.push(format!("- and {more} more"));
-        }
+    let more = caveats.len().saturating_sub(MARKDOWN_ROWS_MAX);
+    if more > 0 {
+        lines.push(format!("- and {more} more"));
     }
     lines
 }

@@ -376,7 +376,7 @@ pub fn attempts(node: &NodeRecord, screen: &Screen) -> Vec<String> {
             Cell::plain(
                 &attempt
                     .usage
-                    .map(|it| display::format_span_short(it.cpu_time))
+                    .map(|usage| display::format_span_short(usage.cpu_time))
                     .unwrap_or_default(),
             ),
             Cell::plain(&attempt.usage.as_ref().map(memory_cell).unwrap_or_default()),
@@ -471,7 +471,7 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
         "submitter",
         origin
             .submitter
-            .map(|it| escaped(&it.to_string()))
+            .map(|submitter| escaped(&submitter.to_string()))
             .unwrap_or_default(),
     );
     field("started", summary.submitted_at.rfc3339());
@@ -485,9 +485,10 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
 
 /// What a successful run has returned, if that is short and plain. `graph` is its encoded graph.
 pub fn result(record: &RunRecord, graph: &[u8]) -> Option<String> {
-    let result = decode_result(graph)
-        .ok()?
-        .filter(|_| record.status == RunStatus::Succeeded)?;
+    if record.status != RunStatus::Succeeded {
+        return None;
+    }
+    let result = decode_result(graph).ok()??;
     let value = run_result::preview(&result, &record.final_parameters, RESULT_BYTES_MAX)?;
     (value.raw_json() != "null").then(|| escaped(&value.unquoted()))
 }

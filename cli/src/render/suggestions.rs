@@ -38,7 +38,7 @@ pub fn in_namespace(text: &str, namespace: Option<&Namespace>) -> String {
     let start = parts.next().unwrap_or_default().to_owned();
     parts.fold(start, |text, rest| {
         let command = rest
-            .split(|it: char| !it.is_ascii_lowercase())
+            .split(|character: char| !character.is_ascii_lowercase())
             .next()
             .unwrap_or_default();
         let has_target = ["--namespace", "--local"]

@@ -93,9 +93,10 @@ pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
         let fits = fits.map_or(rest.len(), |(at, _)| at);
         let indent = rest.len() - rest.trim_start().len();
         let blank = rest[..fits].rfind(' ').filter(|at| *at > indent);
-        let at = blank
-            .filter(|_| !rest[fits..].starts_with(' '))
-            .unwrap_or(fits);
+        let at = match blank {
+            Some(at) if !rest[fits..].starts_with(' ') => at,
+            _ => fits,
+        };
         lines.push(format!("{prefix}{}", &rest[..at]));
         rest = rest[at..].trim_start();
     }

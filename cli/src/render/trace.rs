@@ -89,11 +89,11 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
     let mut outside = Vec::new();
     for access in Access::ALL
         .into_iter()
-        .filter(|it| is_verbose || *it != Access::Found)
+        .filter(|access| is_verbose || *access != Access::Found)
     {
         let paths = accessed_paths(trace)
-            .filter(|it| it.access == access)
-            .map(|it| it.path);
+            .filter(|accessed| accessed.access == access)
+            .map(|accessed| accessed.path);
         let (mut listed, others): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_in_project());
         if is_verbose {
             listed.extend(others);

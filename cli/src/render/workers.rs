@@ -62,16 +62,17 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
     });
 
     // A worker that cannot separate namespaces serves only `default`, which one team need not know.
-    let dedicated = workers.iter().filter(|it| {
-        it.namespaces
+    let dedicated = workers.iter().filter(|worker| {
+        worker
+            .namespaces
             .iter()
             .any(|name| name != Namespace::DEFAULT.as_str())
     });
-    let dedicated = dedicated.map(|it| {
+    let dedicated = dedicated.map(|worker| {
         escaped(&format!(
             "{} is dedicated to {}",
-            it.name,
-            it.namespaces.join(", ")
+            worker.name,
+            worker.namespaces.join(", ")
         ))
     });
     table

@@ -41,7 +41,9 @@ impl StepFilter {
         unfold(entry, &mut |mut entry| {
             let path = match &mut entry {
                 RunLogEntry::Node(node) => {
-                    if let Some(number) = self.attempt.filter(|_| *node.path == *selected) {
+                    if let Some(number) = self.attempt
+                        && *node.path == *selected
+                    {
                         node.attempts = node.attempt(number).cloned().into_iter().collect();
                         self.found_attempt |= !node.attempts.is_empty();
                     }

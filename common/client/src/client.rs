@@ -376,15 +376,18 @@ pub fn is_process_stopped(pid: u32) -> bool {
     matches!(state, Some('T' | 't'))
 }
 
-fn connect_error(run: &RunId, pid: u32, socket: &Path, error: &str) -> Error {
+fn connect_error(run: &RunId, pid: u32, socket: &Path, error: &tonic::transport::Error) -> Error {
     if !socket.exists() {
         let message = format!("process {pid} is still starting {run}");
         return Error::new(Code::Unreachable, message)
             .with_help("wait a moment, then rerun the command");
     }
+
+    let cause = std::error::Error::source(error);
+    let reason = cause.map_or_else(|| error.to_string(), ToString::to_string);
     Error::new(
         Code::Unreachable,
-        format!("cannot connect to process {pid}, which runs {run}: {error}"),
+        format!("cannot connect to process {pid}, which runs {run}: {reason}"),
     )
     .at(socket.display().to_string())
     .with_help(format!(
@@ -392,7 +395,7 @@ fn connect_error(run: &RunId, pid: u32, socket: &Path, error: &str) -> Error {
     ))
 }
 
-async fn connect_socket(socket: PathBuf) -> Result<Channel, String> {
+async fn connect_socket(socket: PathBuf) -> Result<Channel, tonic::transport::Error> {
     let connector = tower::service_fn(move |_| {
         let socket = socket.clone();
         async move {
@@ -403,13 +406,7 @@ async fn connect_socket(socket: PathBuf) -> Result<Channel, String> {
 
     // The URL only fills a header; the connector chooses the socket.
     let endpoint = Endpoint::from_static("http://run.dagmar");
-    endpoint
-        .connect_with_connector(connector)
-        .await
-        .map_err(|error| {
-            let cause = std::error::Error::source(&error);
-            cause.map_or_else(|| error.to_string(), ToString::to_string)
-        })
+    endpoint.connect_with_connector(connector).await
 }
 
 impl Client {

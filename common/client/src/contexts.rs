@@ -39,7 +39,7 @@ impl SavedContext {
         self.addresses
             .iter()
             .flat_map(AddressList::all)
-            .any(|it| addresses.all().contains(&it))
+            .any(|address| addresses.all().contains(&address))
     }
 }
 
@@ -215,7 +215,11 @@ pub fn set_namespace(name: &str, requested: Option<&Namespace>) -> Result<Namesp
     let visible = Client::connect(&addresses, &credentials)?.namespaces()?;
     let namespace = match requested {
         None => Namespace::from_field(visible.first().map_or("", |first| &first.name))?,
-        Some(namespace) if visible.iter().any(|it| it.name == namespace.as_str()) => {
+        Some(namespace)
+            if visible
+                .iter()
+                .any(|listed| listed.name == namespace.as_str()) =>
+        {
             namespace.clone()
         }
         Some(namespace) => {

@@ -44,25 +44,26 @@ impl LoginTarget {
             (None, [only]) => Some(only),
             (name, _) => saved
                 .iter()
-                .find(|it| it.name == name.unwrap_or(DEFAULT_CONTEXT)),
+                .find(|candidate| candidate.name == name.unwrap_or(DEFAULT_CONTEXT)),
         };
 
         let addresses = match source.and_then(|source| source.addresses.clone()) {
             Some(addresses) => addresses,
             None => AddressList::parse_target(cluster.ok_or_else(no_cluster_error)?)?,
         };
-        let is_renewable = |it: &&SavedContext| {
-            it.has_any_of(&addresses) && !matches!(it.credentials, Credentials::Certificate(_))
+        let is_renewable = |candidate: &&SavedContext| {
+            candidate.has_any_of(&addresses)
+                && !matches!(candidate.credentials, Credentials::Certificate(_))
         };
         let source = source.or_else(|| saved.iter().find(is_renewable));
         let context = context
-            .or(source.map(|it| &*it.name))
+            .or(source.map(|source| &*source.name))
             .unwrap_or(DEFAULT_CONTEXT)
             .to_owned();
         contexts::prepare_directory(&context)?;
         if saved
             .iter()
-            .any(|it| it.name == context && !is_renewable(&it))
+            .any(|existing| existing.name == context && !is_renewable(&existing))
         {
             let message = format!("the context {context} has a certificate, or another address");
             return Err(Error::new(Code::Usage, message)
@@ -73,7 +74,7 @@ impl LoginTarget {
         let authority = match (
             addresses.first().scheme,
             ca_file,
-            source.map(|it| &it.credentials),
+            source.map(|source| &source.credentials),
         ) {
             (Scheme::Https, None, _) => None,
             (Scheme::Https, Some(_), _) => {

@@ -14,9 +14,20 @@ use crate::source::Source;
 
 const SOURCE_NAME: &str = "the section";
 
+/// Why a value is not a valid section.
+#[derive(Debug, thiserror::Error)]
+pub enum SectionError {
+    #[error("{}", describe_first_error(.0))]
+    Invalid(Diagnostics),
+    #[error("a generated section cannot declare the parameter `{name}`; pass a value under `with`")]
+    DeclaresParameter { name: String },
+    #[error("a generated section cannot have a time limit")]
+    HasTimeLimit,
+}
+
 /// Compiles a section from the value of a parameter: an object or a YAML string with the keys of a
 /// pipeline. The other arguments are inherited from the run's pipeline and configuration. Only the
-/// first error is returned.
+/// first error is shown.
 pub fn compile_section(
     value: &Value,
     secrets: SecretSource,
@@ -24,7 +35,7 @@ pub fn compile_section(
     executor: Option<Plugin>,
     cache_defaults: CacheDefaults,
     value_defaults: ValueDefaults,
-) -> Result<Graph, String> {
+) -> Result<Graph, SectionError> {
     // JSON escapes some characters as surrogate pairs, which YAML does not accept.
     let text = value
         .as_text()
@@ -41,18 +52,16 @@ pub fn compile_section(
     report.value_defaults = value_defaults;
     let compiled = finish(&source, report);
     let Some(mut graph) = compiled.graph else {
-        return Err(describe_first_error(&compiled.diagnostics));
+        return Err(SectionError::Invalid(compiled.diagnostics));
     };
 
     if let Some(parameter) = graph.parameters.first() {
-        let name = &parameter.name;
-        return Err(format!(
-            "a generated section cannot declare the parameter `{name}`; pass a value under `with`"
-        ));
+        let name = parameter.name.clone();
+        return Err(SectionError::DeclaresParameter { name });
     }
 
     if graph.time_limit.take().is_some() {
-        return Err("a generated section cannot have a time limit".to_owned());
+        return Err(SectionError::HasTimeLimit);
     }
     Ok(graph)
 }
@@ -87,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    fn compile(json: &str) -> Result<Graph, String> {
+    fn compile(json: &str) -> Result<Graph, SectionError> {
         let value = Value::parse(json).unwrap();
         compile_section(
             &value,
@@ -115,14 +124,16 @@ mod tests {
             (section("each", "[]", "[]"), "flow.py:3: "),
             (section("each", r#""xs""#, r#"["none"]"#), "fit.py:8: "),
         ] {
-            let error = result.unwrap_err();
+            let error = result.unwrap_err().to_string();
             assert!(error.starts_with(origin), "{error}");
         }
     }
 
     #[test]
     fn a_generated_section_has_no_settings() {
-        let error = compile(r#"{"max_runs": 1, "steps": {"a": {"command": "x"}}}"#).unwrap_err();
+        let error = compile(r#"{"max_runs": 1, "steps": {"a": {"command": "x"}}}"#)
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("a generated section cannot have `max_runs`"),
             "{error}"
@@ -178,6 +189,6 @@ mod tests {
         let own = "secrets: {type: env}\nsteps: {a: {command: x, secrets: [K]}}";
         let expected = "line 1: a generated section cannot set its own secrets provider (remove \
                         `secrets`, or move it to the pipeline file)";
-        assert_eq!(compiled(own), Err(expected.to_owned()));
+        assert_eq!(compiled(own).unwrap_err().to_string(), expected);
     }
 }

@@ -1,14 +1,18 @@
 //! Compiled graphs in files: `dagmar compile` writes them, and `dagmar run` runs them.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::Path;
 
-use dagmar_common::envelope::{self, EnvelopeKind};
-use dagmar_common::graph::{self, Graph};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_common::error::Error;
+use dagmar_common::graph::{self, DecodeError, Graph};
 use dagmar_common::ids::Digest;
 
-use crate::{Compilation, DiagnosticCode, Diagnostics, ParameterDeclarations, check_conditions};
+use crate::{
+    Compilation, DiagnosticCode, Diagnostics, InvalidCondition, ParameterDeclarations,
+    check_conditions,
+};
 
 /// Version of the file, which is also that of the graph in a run's archive.
 const VERSION: u16 = 1;
@@ -18,6 +22,21 @@ pub(crate) struct GraphFile {
     pub graph: Graph,
     /// Digest of the whole file.
     pub digest: Digest,
+}
+
+/// Why a file that starts like a compiled graph cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error(transparent)]
+    Read(io::Error),
+    #[error("the file {0}")]
+    Envelope(#[from] EnvelopeError),
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    #[error(transparent)]
+    Condition(#[from] InvalidCondition),
+    #[error("{}", .0.message)]
+    Settings(Error),
 }
 
 /// Encodes a graph as the contents of a file.
@@ -34,9 +53,7 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
         return None;
     }
 
-    let read = file
-        .read_to_end(&mut bytes)
-        .map_err(|error| error.to_string());
+    let read = file.read_to_end(&mut bytes).map_err(LoadError::Read);
     let graph = read.and_then(|_| open(&bytes)).map_err(|reason| {
         let name = path.display();
         let message = format!("cannot load the compiled graph {name}: {reason}");
@@ -49,17 +66,16 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
     }))
 }
 
-fn open(bytes: &[u8]) -> Result<Graph, String> {
-    let opened = envelope::open(EnvelopeKind::Graph, VERSION, bytes);
-    let (_, graph) = opened.map_err(|error| format!("the file {error}"))?;
-    let graph = graph::decode(graph).map_err(|error| error.to_string())?;
+fn open(bytes: &[u8]) -> Result<Graph, LoadError> {
+    let (_, graph) = envelope::open(EnvelopeKind::Graph, VERSION, bytes)?;
+    let graph = graph::decode(graph)?;
     check_conditions(
         graph
             .conditions
             .iter()
             .filter_map(|condition| condition.when.as_deref()),
     )?;
-    graph.settings.validate().map_err(|error| error.message)?;
+    graph.settings.validate().map_err(LoadError::Settings)?;
     Ok(graph)
 }
 

@@ -27,7 +27,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use condition::{
-    CONDITION_STACK_BYTES, ConditionBindings, ConditionEvaluator, UsedParameters, check_conditions,
+    CONDITION_STACK_BYTES, ConditionBindings, ConditionError, ConditionEvaluator, EvaluationError,
+    InvalidCondition, UsedParameters, check_conditions,
 };
 pub use configuration::{
     ArgoSettings, Configuration, ExportTarget, StepFunctionsSettings, kubernetes_quantity,
@@ -41,7 +42,7 @@ use diagnostic::Report;
 pub use diagnostic::{
     DIAGNOSTICS_MAX, Diagnostic, DiagnosticCode, Diagnostics, Severity, SourceLocation,
 };
-pub use dynamic_section::compile_section;
+pub use dynamic_section::{SectionError, compile_section};
 pub use file::read_file;
 pub use locate::PipelineElement;
 pub use parameters::{

@@ -98,5 +98,8 @@ pub(crate) fn compile(
     let is_valid = !nested.has_errors();
     let diagnostics = nested.finish();
     report.nested = std::mem::take(&mut report.nested).merge(diagnostics);
-    compiled.map(|file| file.graph).filter(|_| is_valid)
+    if !is_valid {
+        return None;
+    }
+    compiled.map(|file| file.graph)
 }

@@ -17,10 +17,11 @@ use dagmar_common::value::Value;
 use dagmar_common::{logical_time, parameter};
 use serde_json::{Map, Value as Json};
 
+use crate::graph_file::GraphFile;
 use crate::parameters::given_values;
 use crate::{
-    Configuration, DiagnosticCode, Diagnostics, GivenData, GivenValue, ParameterSources,
-    compile_file_with, graph_file, initial_values, read_configuration, read_file,
+    Compilation, Configuration, DiagnosticCode, Diagnostics, GivenData, GivenValue,
+    ParameterSources, compile_file_with, graph_file, initial_values, read_configuration, read_file,
 };
 
 /// A pipeline, with every source of its parameters and its configuration.
@@ -90,6 +91,18 @@ pub struct CompiledPipeline {
     pub has_nested_artifacts: bool,
 }
 
+/// The contents of the files of a [`PipelineSource`].
+struct InputFiles {
+    name: String,
+    /// Empty if the pipeline is precompiled.
+    text: String,
+    precompiled: Option<GraphFile>,
+    /// The name and the text of the parameters file, if there is one and it is readable.
+    parameters_file: Option<(String, String)>,
+    configuration: Arc<Configuration>,
+    diagnostics: Diagnostics,
+}
+
 impl PipelineSource {
     /// Compiles the pipeline and merges its parameters. Reports the errors of all files at once.
     pub fn compile(&self) -> Result<CompiledPipeline, Diagnostics> {
@@ -101,99 +114,35 @@ impl PipelineSource {
         &self,
         capacity: Option<LocalCapacity>,
     ) -> Result<CompiledPipeline, Diagnostics> {
-        let mut diagnostics = Diagnostics::default();
-        let precompiled = self
-            .text
-            .is_none()
-            .then(|| graph_file::read(&self.file))
-            .flatten();
-        let precompiled = precompiled.transpose()?;
-        let text = match (&self.text, &precompiled) {
-            (None, None) => read_or_report(&self.file, &mut diagnostics),
-            (text, _) => Some((
-                file_name(Some(&self.file)),
-                text.clone().unwrap_or_default(),
-            )),
-        };
+        let mut files = self.read_files()?;
+        let (digest, compiled) = self.compile_graph(&mut files, capacity);
 
-        let parameters_file = self
-            .parameters_file
-            .as_deref()
-            .and_then(|path| read_or_report(path, &mut diagnostics));
-        let (configuration, found) = self.configuration.read();
-        let configuration = Arc::new(configuration);
-        let diagnostics = diagnostics.merge(found);
-        let Some((name, text)) = text else {
-            return Err(diagnostics);
-        };
-
-        let (digest, compiled) = match precompiled {
-            Some(file) => {
-                let digest = file.digest;
-                let mut compiled = file.into_compiled();
-                compiled
-                    .graph
-                    .iter_mut()
-                    .filter(|_| self.is_traced)
-                    .for_each(trace_all_tasks);
-                (digest, compiled)
-            }
-            None => {
-                let defaults = CacheDefaults {
-                    cache: None,
-                    trace: self.is_traced,
-                };
-                let compiled =
-                    compile_file_with(&name, &text, capacity, configuration.clone(), defaults);
-                (Digest::of(text.as_bytes()), compiled)
-            }
-        };
-
-        let sources = self.parameter_sources(parameters_file.as_ref());
+        let sources = self.parameter_sources(files.parameters_file.as_ref());
         // If the parameters file is unreadable, there is no way to know which values are missing.
-        let has_all_values = self.parameters_file.is_none() || parameters_file.is_some();
-        let declarations = compiled.declarations.filter(|_| has_all_values);
-        let initial = declarations.map(|declarations| initial_values(&declarations, &sources));
-        let (values, found) = initial
-            .map(|it| (it.values, it.diagnostics))
-            .unwrap_or_default();
-        let values = if self.is_graph_only {
-            Some(Vec::new())
-        } else {
-            values
-        };
+        let has_all_values = self.parameters_file.is_none() || files.parameters_file.is_some();
+        let mut diagnostics = files.diagnostics.merge(compiled.diagnostics);
+        let mut values = None;
+        if has_all_values && let Some(declarations) = &compiled.declarations {
+            let initial = initial_values(declarations, &sources);
+            values = initial.values;
+            diagnostics = diagnostics.merge(initial.diagnostics);
+        }
+        if self.is_graph_only {
+            values = Some(Vec::new());
+        }
 
-        let diagnostics = diagnostics.merge(compiled.diagnostics).merge(found);
-        let graph = compiled.graph.filter(|_| !diagnostics.has_errors());
-        let (Some(graph), Some(mut parameters)) = (graph, values) else {
+        if diagnostics.has_errors() {
+            return Err(diagnostics);
+        }
+        let (Some(graph), Some(mut parameters)) = (compiled.graph, values) else {
             return Err(diagnostics);
         };
 
         let given_data = GivenData::find_all(&graph.parameters, &parameters);
         let mut context = RunContext {
-            pipeline_name: graph.name.clone(),
-            pipeline_file: name,
-            pipeline_digest: match &self.python {
-                Some(_) => std::fs::read(&self.file)
-                    .ok()
-                    .map(|program| Digest::of(&program)),
-                None => self.text.is_none().then_some(digest),
-            },
-            python_pipeline: self
-                .python
-                .as_ref()
-                .map(|it| with_imports(it, &self.file, &graph)),
+            pipeline_file: files.name,
             nested_files: compiled.nested_files.into_iter().collect(),
-            parameters_file: file_name(self.parameters_file.as_deref()),
-            configuration_file: file_name(self.configuration.files.first().map(PathBuf::as_path)),
-            explicit_parameters: self
-                .explicit_parameters()
-                .into_iter()
-                .map(Into::into)
-                .collect(),
-            data_paths: self.data_paths.clone(),
-            is_traced: self.is_traced,
-            ..configuration.run_context()
+            ..self.run_context(&graph, digest, &files.configuration)
         };
         let partition_notice = match self.bind_logical_time(&graph, &mut parameters, &mut context) {
             Ok(notice) => notice,
@@ -211,12 +160,106 @@ impl PipelineSource {
             given_data,
             warnings: diagnostics,
             partition_notice,
-            configuration,
+            configuration: files.configuration,
             context,
             is_inline: self.text.is_some(),
             has_nested_artifacts: !graph.composites.is_empty()
                 && graph.tasks.iter().any(|task| !task.catalog.is_empty()),
         })
+    }
+
+    /// Fails only if the pipeline itself cannot be read.
+    fn read_files(&self) -> Result<InputFiles, Diagnostics> {
+        let precompiled = if self.text.is_none() {
+            graph_file::read(&self.file).transpose()?
+        } else {
+            None
+        };
+
+        let mut diagnostics = Diagnostics::default();
+        let text = match (&self.text, &precompiled) {
+            (None, None) => read_or_report(&self.file, &mut diagnostics),
+            (text, _) => Some((
+                file_name(Some(&self.file)),
+                text.clone().unwrap_or_default(),
+            )),
+        };
+        let parameters_file = self
+            .parameters_file
+            .as_deref()
+            .and_then(|path| read_or_report(path, &mut diagnostics));
+        let (configuration, found) = self.configuration.read();
+        let diagnostics = diagnostics.merge(found);
+
+        let Some((name, text)) = text else {
+            return Err(diagnostics);
+        };
+        Ok(InputFiles {
+            name,
+            text,
+            precompiled,
+            parameters_file,
+            configuration: Arc::new(configuration),
+            diagnostics,
+        })
+    }
+
+    /// Compiles the text, or takes the precompiled graph. Also returns the digest of either.
+    fn compile_graph(
+        &self,
+        files: &mut InputFiles,
+        capacity: Option<LocalCapacity>,
+    ) -> (Digest, Compilation) {
+        if let Some(file) = files.precompiled.take() {
+            let digest = file.digest;
+            let mut compiled = file.into_compiled();
+            if self.is_traced
+                && let Some(graph) = &mut compiled.graph
+            {
+                trace_all_tasks(graph);
+            }
+            return (digest, compiled);
+        }
+
+        let defaults = CacheDefaults {
+            cache: None,
+            trace: self.is_traced,
+        };
+        let configuration = files.configuration.clone();
+        let compiled =
+            compile_file_with(&files.name, &files.text, capacity, configuration, defaults);
+        (Digest::of(files.text.as_bytes()), compiled)
+    }
+
+    fn run_context(
+        &self,
+        graph: &Graph,
+        digest: Digest,
+        configuration: &Configuration,
+    ) -> RunContext {
+        RunContext {
+            pipeline_name: graph.name.clone(),
+            pipeline_digest: match &self.python {
+                Some(_) => std::fs::read(&self.file)
+                    .ok()
+                    .map(|program| Digest::of(&program)),
+                None => self.text.is_none().then_some(digest),
+            },
+            python_pipeline: self
+                .python
+                .as_ref()
+                .map(|python| with_imports(python, &self.file, graph)),
+            parameters_file: file_name(self.parameters_file.as_deref()),
+            configuration_file: file_name(self.configuration.files.first().map(PathBuf::as_path)),
+            explicit_parameters: self
+                .explicit_parameters()
+                .into_iter()
+                .map(Into::into)
+                .collect(),
+            data_paths: self.data_paths.clone(),
+            is_traced: self.is_traced,
+            ..configuration.run_context()
+        }
     }
 
     /// Fixes the partition and the scheduled time, and returns the notice about a default partition.
@@ -231,9 +274,11 @@ impl PipelineSource {
         }
         let has_value = |name: &String| parameters.iter().any(|(other, _)| **other == **name);
         let is_argument = |name: &str| {
-            self.arguments
-                .iter()
-                .any(|it| it.split_once('=').is_some_and(|(it, _)| it == name))
+            self.arguments.iter().any(|argument| {
+                argument
+                    .split_once('=')
+                    .is_some_and(|(given, _)| given == name)
+            })
         };
 
         let mut defaulted = None;
@@ -262,9 +307,11 @@ impl PipelineSource {
         if self.is_template {
             return Ok(None);
         }
-        context.scheduled_time = self
-            .scheduled_time
-            .filter(|_| !is_argument(SCHEDULED_TIME_PARAMETER));
+        context.scheduled_time = if is_argument(SCHEDULED_TIME_PARAMETER) {
+            None
+        } else {
+            self.scheduled_time
+        };
         logical_time::bind(graph, parameters, context, jiff::Timestamp::now().into())?;
         Ok(defaulted
             .zip(context.partition.as_ref())
@@ -300,10 +347,10 @@ impl PipelineSource {
             return Err(diagnostics);
         }
 
-        let text = |it: GivenValue| it.text.unwrap_or_else(|| it.inferred.unquoted());
+        let text = |given: GivenValue| given.text.unwrap_or_else(|| given.inferred.unquoted());
         Ok(given_values(&sources)
             .into_iter()
-            .map(|(name, it)| (name, text(it)))
+            .map(|(name, given)| (name, text(given)))
             .collect())
     }
 
@@ -323,7 +370,10 @@ impl PipelineSource {
 
     /// The parameters whose values come neither from a default nor from a file.
     fn explicit_parameters(&self) -> BTreeSet<&str> {
-        let arguments = self.arguments.iter().filter_map(|it| it.split_once('='));
+        let arguments = self
+            .arguments
+            .iter()
+            .filter_map(|argument| argument.split_once('='));
         let arguments = arguments.map(|(name, _)| name.trim_end_matches(':'));
         let variables = self.environment.iter().filter_map(|(variable, _)| {
             parameter::PREFIXES
@@ -393,9 +443,13 @@ fn trace_all_tasks(graph: &mut Graph) {
 
 /// Returns the name and the text of a file, or adds the reason why it cannot be read.
 fn read_or_report(path: &Path, diagnostics: &mut Diagnostics) -> Option<(String, String)> {
-    let text =
-        read_file(path).map_err(|found| *diagnostics = std::mem::take(diagnostics).merge(found));
-    Some((file_name(Some(path)), text.ok()?))
+    match read_file(path) {
+        Ok(text) => Some((file_name(Some(path)), text)),
+        Err(found) => {
+            *diagnostics = std::mem::take(diagnostics).merge(found);
+            None
+        }
+    }
 }
 
 fn file_name(path: Option<&Path>) -> String {

@@ -87,7 +87,7 @@ fn explain_key(name: &str) -> Vec<Explanation> {
         let Some(key) = table
             .own
             .iter()
-            .find(|key| key.names().any(|it| it == name))
+            .find(|key| key.names().any(|spelling| spelling == name))
         else {
             continue;
         };

@@ -33,8 +33,10 @@ pub fn dot(graph: &Graph, states: &StepStates) -> String {
 
 pub fn mermaid(graph: &Graph, states: &StepStates) -> String {
     let mut out = render(graph, states, Language::Mermaid, "flowchart LR\n");
-    for (class, color) in COLORS.iter().filter(|_| !states.is_empty()) {
-        let _ = writeln!(out, "  classDef {class} stroke:{color}");
+    if !states.is_empty() {
+        for (class, color) in COLORS {
+            let _ = writeln!(out, "  classDef {class} stroke:{color}");
+        }
     }
     out
 }

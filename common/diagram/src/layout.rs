@@ -197,10 +197,15 @@ impl Layout<'_> {
             bodies.reverse();
         }
 
-        let branch = |body: SectionNo| composite.branches().iter().find(|it| it.body == body);
+        let branch = |body: SectionNo| {
+            composite
+                .branches()
+                .iter()
+                .find(|branch| branch.body == body)
+        };
         bodies
             .into_iter()
-            .map(|body| (body, branch(body).map(|it| it.name.as_str())))
+            .map(|body| (body, branch(body).map(|branch| branch.name.as_str())))
             .collect()
     }
 

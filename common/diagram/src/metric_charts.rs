@@ -75,60 +75,109 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
 }
 
 fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64, f64)) {
-    // Runs with a single value are plotted side by side.
-    let is_single = panel.curves.iter().all(|(_, points)| points.len() == 1);
     let index_of = |run: &str| {
         runs.iter()
             .position(|candidate| *candidate == run)
             .unwrap_or(0)
     };
 
-    let at = |run: &str, at: f64| if is_single { index_of(run) as f64 } else { at };
-    let points = || {
-        panel.curves.iter().flat_map(|(run, points)| {
-            points
-                .iter()
-                .map(move |(position, value)| (at(run, *position), *value))
-        })
+    let is_single = panel.curves.iter().all(|(_, points)| points.len() == 1);
+    let points = || panel.curves.iter().flat_map(|(_, points)| points);
+    let (first, last) = if is_single {
+        range(panel.curves.iter().map(|(run, _)| index_of(run) as f64))
+    } else {
+        range(points().map(|(position, _)| *position))
+    };
+    let (low, high) = range(points().map(|(_, value)| *value));
+    let plot = Plot {
+        left,
+        top,
+        first,
+        last,
+        low,
+        high,
+        is_single,
     };
 
-    let (first, last) = range(points().map(|(x, _)| x));
-    let (low, high) = range(points().map(|(_, y)| y));
-    let base = top + TITLE_HEIGHT + HEIGHT;
-    let title = escape_xml(&panel.title);
-    let x_of = |x: f64| left + WIDTH * (x - first) / (last - first);
-    let y_of = |y: f64| base - HEIGHT * (y - low) / (high - low);
-    let _ = writeln!(
-        out,
-        "<text x=\"{left:.0}\" y=\"{:.0}\">{title}</text><g class=\"axis\">\
-         <path d=\"M{left:.1} {base:.1}h{WIDTH}M{left:.1} {:.1}h{WIDTH}\"/>",
-        top + 16.0,
-        top + TITLE_HEIGHT
-    );
-    for (value, y) in [(high, top + TITLE_HEIGHT), (low, base)] {
-        let x = left - 6.0;
-        let y = y + 4.0;
-        let value = format_number(value);
-        let _ = write!(
-            out,
-            "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"end\">{value}</text>"
-        );
+    plot.draw_title_and_axes(out, &panel.title);
+    for (run, points) in &panel.curves {
+        plot.draw_curve(out, run, index_of(run), points);
+    }
+}
+
+/// Where a panel is, and which positions and values it covers.
+struct Plot {
+    left: f64,
+    top: f64,
+    first: f64,
+    last: f64,
+    low: f64,
+    high: f64,
+    /// Each run has a single value. Such runs are plotted side by side.
+    is_single: bool,
+}
+
+impl Plot {
+    fn base(&self) -> f64 {
+        self.top + TITLE_HEIGHT + HEIGHT
     }
 
-    if !is_single {
-        for (x, anchor) in [(first, "start"), (last, "end")] {
-            let (x, y, label) = (x_of(x), base + 16.0, format_number(x));
+    fn x_of(&self, position: f64) -> f64 {
+        self.left + WIDTH * (position - self.first) / (self.last - self.first)
+    }
+
+    fn y_of(&self, value: f64) -> f64 {
+        self.base() - HEIGHT * (value - self.low) / (self.high - self.low)
+    }
+
+    fn draw_title_and_axes(&self, out: &mut String, title: &str) {
+        let left = self.left;
+        let base = self.base();
+        let ceiling = self.top + TITLE_HEIGHT;
+        let title = escape_xml(title);
+        let _ = writeln!(
+            out,
+            "<text x=\"{left:.0}\" y=\"{:.0}\">{title}</text><g class=\"axis\">\
+             <path d=\"M{left:.1} {base:.1}h{WIDTH}M{left:.1} {ceiling:.1}h{WIDTH}\"/>",
+            self.top + 16.0
+        );
+
+        for (value, y) in [(self.high, ceiling), (self.low, base)] {
+            let x = left - 6.0;
+            let y = y + 4.0;
+            let value = format_number(value);
             let _ = write!(
                 out,
-                "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{label}</text>"
+                "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"end\">{value}</text>"
             );
         }
+
+        if !self.is_single {
+            for (position, anchor) in [(self.first, "start"), (self.last, "end")] {
+                let x = self.x_of(position);
+                let y = base + 16.0;
+                let label = format_number(position);
+                let _ = write!(
+                    out,
+                    "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{label}</text>"
+                );
+            }
+        }
+        out.push_str("</g>\n");
     }
 
-    out.push_str("</g>\n");
-    for (run, points) in &panel.curves {
-        let color = color(index_of(run));
-        let coordinates = points.iter().map(|(x, y)| (x_of(at(run, *x)), y_of(*y)));
+    /// `index` is the place of the run in the legend.
+    fn draw_curve(&self, out: &mut String, run: &str, index: usize, points: &[(f64, f64)]) {
+        let color = color(index);
+        let coordinates = points.iter().map(|&(position, value)| {
+            let position = if self.is_single {
+                index as f64
+            } else {
+                position
+            };
+            (self.x_of(position), self.y_of(value))
+        });
+
         let line: Vec<String> = coordinates
             .clone()
             .map(|(x, y)| format!("{x:.1},{y:.1}"))
@@ -138,16 +187,15 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
             "<polyline points=\"{}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"2\"/>",
             line.join(" ")
         );
+
+        let run = escape_xml(run);
         for ((x, y), (position, value)) in coordinates.zip(points) {
-            let run = escape_xml(run);
             let value = format_number(*value);
-            let position = format_number(*position);
-            let tooltip = if is_single {
+            let tooltip = if self.is_single {
                 String::new()
             } else {
-                format!(" at {position}")
+                format!(" at {}", format_number(*position))
             };
-
             let _ = write!(
                 out,
                 "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\" fill=\"{color}\">\

@@ -53,7 +53,11 @@ impl ShapeState {
     }
 
     fn count(&mut self, path: &str, status: NodeStatus, instances: u32) {
-        let significance = |status| SIGNIFICANCE.iter().position(|it| Some(*it) == status);
+        let significance = |status| {
+            SIGNIFICANCE
+                .iter()
+                .position(|candidate| Some(*candidate) == status)
+        };
         if significance(Some(status)) > significance(self.status) {
             self.status = Some(status);
         }
@@ -90,7 +94,7 @@ impl StepStates {
         let own = states
             .shapes
             .iter()
-            .map(|(path, it)| (path.clone(), it.times, it.cached_count));
+            .map(|(path, state)| (path.clone(), state.times, state.cached_count));
         for (path, times, cached_count) in own.collect::<Vec<_>>() {
             for (end, _) in path.match_indices('.') {
                 if let Some(outer) = states.shapes.get_mut(&path[..end]) {
@@ -240,10 +244,10 @@ pub fn class(counts: &NodeCounts) -> (&'static str, &'static str) {
 }
 
 fn failure(node: &NodeRecord) -> Option<String> {
-    let last = node
-        .attempts
-        .last()
-        .filter(|_| node.status == NodeStatus::Failed)?;
+    if node.status != NodeStatus::Failed {
+        return None;
+    }
+    let last = node.attempts.last()?;
     let reason = last.reason.map(exit_reason).unwrap_or_default();
     let path = format_step_path(&node.path);
     Some(match last.error_line() {

@@ -186,11 +186,11 @@ fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors:
     positions.sort_by(|(_, a), (_, b)| a.1.total_cmp(&b.1).then(a.0.total_cmp(&b.0)));
     let layers = positions.chunk_by(|(_, a), (_, next)| next.1 - a.1 < 1.0);
     let layers: Vec<Vec<usize>> = layers
-        .map(|it| it.iter().map(|it| it.0).collect())
+        .map(|layer| layer.iter().map(|position| position.0).collect())
         .collect();
     let filled = layers
         .iter()
-        .map(|layer| layer.iter().map(|it| extent(*it)).sum::<f64>());
+        .map(|layer| layer.iter().map(|vertex| extent(*vertex)).sum::<f64>());
     let across = || positions.iter().map(|(_, (across, _))| *across);
     let spread = across().fold(f64::MIN, f64::max) - across().fold(f64::MAX, f64::min);
     if spread <= MAX_SPREAD * filled.fold(0.0, f64::max) {

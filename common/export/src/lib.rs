@@ -170,7 +170,7 @@ fn unsupported_settings(
     let catches_up = triggers
         .schedule
         .as_ref()
-        .is_some_and(|it| it.catch_up.is_some());
+        .is_some_and(|schedule| schedule.catch_up.is_some());
     let keys = [
         (
             "partition",

@@ -83,7 +83,7 @@ pub fn fingerprints(
     }
     let outlines: Vec<_> = modules
         .iter()
-        .map(|it| outline_of(it.hash, || read(*it)))
+        .map(|module| outline_of(module.hash, || read(*module)))
         .collect();
     let parsed = outlines.iter().map(|outline| outline.as_ref()?.as_deref());
     let program: Vec<_> = modules

@@ -138,7 +138,9 @@ impl Reader {
         }
 
         match &role {
-            Role::Pipeline(name) => _ = self.bindings.insert(name.clone(), Binding::Pipeline),
+            Role::Pipeline(name) => {
+                self.bindings.insert(name.clone(), Binding::Pipeline);
+            }
             Role::Launch(name) => self.launched = Some(name.clone()),
             _ => {}
         }
@@ -171,7 +173,9 @@ impl Reader {
         without_options: Digest,
     ) -> Option<(Role, Vec<&'s Expr>)> {
         let (name, decorators) = header(statement)?;
-        let mut others = decorators.iter().filter(|it| !self.is_inert(it));
+        let mut others = decorators
+            .iter()
+            .filter(|decorator| !self.is_inert(decorator));
         let (own, None) = (self.decorator_name(others.next()?)?, others.next()) else {
             return None;
         };
@@ -188,7 +192,12 @@ impl Reader {
         match statement {
             Stmt::FunctionDef(function) => Some((role, evaluated_by(function))),
             // A base class can register its subclasses.
-            Stmt::ClassDef(class) if class.arguments.as_ref().is_none_or(|it| it.is_empty()) => {
+            Stmt::ClassDef(class)
+                if class
+                    .arguments
+                    .as_ref()
+                    .is_none_or(|bases| bases.is_empty()) =>
+            {
                 let is_inert = class.body.iter().all(|member| self.is_inert_member(member));
                 is_inert.then(|| (role, decorator_arguments(decorators).collect()))
             }
@@ -200,18 +209,23 @@ impl Reader {
     fn is_inert_member(&self, member: &Stmt) -> bool {
         let evaluated = match member {
             Stmt::FunctionDef(method)
-                if method.decorator_list.iter().all(|it| self.is_inert(it)) =>
+                if method
+                    .decorator_list
+                    .iter()
+                    .all(|decorator| self.is_inert(decorator)) =>
             {
                 evaluated_by(method)
             }
-            Stmt::Assign(it) if it.targets.iter().all(Expr::is_name_expr) => vec![&*it.value],
-            Stmt::AnnAssign(it) if it.target.is_name_expr() => it
+            Stmt::Assign(assignment) if assignment.targets.iter().all(Expr::is_name_expr) => {
+                vec![&*assignment.value]
+            }
+            Stmt::AnnAssign(assignment) if assignment.target.is_name_expr() => assignment
                 .value
                 .as_deref()
                 .into_iter()
-                .chain([&*it.annotation])
+                .chain([&*assignment.annotation])
                 .collect(),
-            Stmt::Expr(it) => vec![&*it.value],
+            Stmt::Expr(expression) => vec![&*expression.value],
             Stmt::Pass(_) => Vec::new(),
             _ => return false,
         };
@@ -223,15 +237,15 @@ impl Reader {
     /// Recognizes a statement that starts by running a pipeline: `print(train.run(lr=1).result)`.
     fn launch<'s>(&self, statement: &'s Stmt) -> Option<(Role, Vec<&'s Expr>)> {
         let mut first: &Expr = match statement {
-            Stmt::Expr(it) => &it.value,
-            Stmt::Assign(it) => &it.value,
-            Stmt::AnnAssign(it) => it.value.as_ref()?,
+            Stmt::Expr(expression) => &expression.value,
+            Stmt::Assign(assignment) => &assignment.value,
+            Stmt::AnnAssign(assignment) => assignment.value.as_ref()?,
             _ => return None,
         };
         loop {
             first = match first {
-                Expr::Attribute(it) => &it.value,
-                Expr::Subscript(it) => &it.value,
+                Expr::Attribute(attribute) => &attribute.value,
+                Expr::Subscript(subscript) => &subscript.value,
                 Expr::Call(call) => match path_of(&call.func).as_deref() {
                     Some([name, method])
                         if LAUNCH_METHODS.contains(method)
@@ -259,7 +273,7 @@ impl Reader {
         for decorator in decorators {
             if self
                 .decorator_name(decorator)
-                .is_some_and(|it| TASK_DECORATORS.contains(&&*it))
+                .is_some_and(|name| TASK_DECORATORS.contains(&&*name))
             {
                 decorator.expression = callee(decorator).clone();
             }
@@ -271,7 +285,7 @@ impl Reader {
         any_over_expr(expression, |part: &Expr| match part {
             Expr::Call(call) => !self
                 .qualified_name(&call.func)
-                .is_some_and(|it| INERT_FUNCTIONS.contains(&&*it)),
+                .is_some_and(|name| INERT_FUNCTIONS.contains(&&*name)),
             _ => part.is_named_expr(),
         })
     }
@@ -330,7 +344,8 @@ impl Reader {
                 for alias in &import.names {
                     learn(bound_by(alias), format!("{module}.{}", alias.name));
                 }
-                if module == "dagmar" && import.names.iter().any(|it| it.name.as_str() == "*") {
+                if module == "dagmar" && import.names.iter().any(|alias| alias.name.as_str() == "*")
+                {
                     for name in TASK_DECORATORS.into_iter().chain([PIPELINE_DECORATOR]) {
                         learn(name.trim_start_matches("dagmar."), name.to_owned());
                     }
@@ -362,13 +377,13 @@ fn arguments(call: &ExprCall) -> impl Iterator<Item = &Expr> {
     call.arguments
         .args
         .iter()
-        .chain(call.arguments.keywords.iter().map(|it| &it.value))
+        .chain(call.arguments.keywords.iter().map(|keyword| &keyword.value))
 }
 
 fn decorator_arguments(decorators: &[Decorator]) -> impl Iterator<Item = &Expr> {
     decorators
         .iter()
-        .filter_map(|it| it.expression.as_call_expr())
+        .filter_map(|decorator| decorator.expression.as_call_expr())
         .flat_map(arguments)
 }
 
@@ -377,7 +392,7 @@ fn evaluated_by(function: &StmtFunctionDef) -> Vec<&Expr> {
     let parameters = function
         .parameters
         .iter()
-        .flat_map(|it| [it.default(), it.annotation()]);
+        .flat_map(|parameter| [parameter.default(), parameter.annotation()]);
     let signature = parameters.chain([function.returns.as_deref()]).flatten();
     decorator_arguments(&function.decorator_list)
         .chain(signature)
@@ -394,10 +409,10 @@ fn is_main_block(statement: &Stmt) -> bool {
 
     let is_test = |name: &Expr, text: &Expr| {
         name.as_name_expr()
-            .is_some_and(|it| it.id.as_str() == "__name__")
+            .is_some_and(|variable| variable.id.as_str() == "__name__")
             && text
                 .as_string_literal_expr()
-                .is_some_and(|it| it.value.to_str() == "__main__")
+                .is_some_and(|literal| literal.value.to_str() == "__main__")
     };
 
     let ([CmpOp::Eq], [right]) = (&*test.ops, &*test.comparators) else {

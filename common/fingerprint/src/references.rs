@@ -151,8 +151,8 @@ impl<'a> Collector<'a> {
 
     fn in_function(&mut self, parameters: Option<&'a Parameters>, visit: impl FnOnce(&mut Self)) {
         self.in_scope(false, |this| {
-            for it in parameters.into_iter().flatten() {
-                this.bind(it.name().as_str());
+            for parameter in parameters.into_iter().flatten() {
+                this.bind(parameter.name().as_str());
             }
             visit(this);
         });
@@ -168,8 +168,8 @@ impl<'a> Collector<'a> {
             for generator in others.iter() {
                 this.visit_comprehension(generator);
             }
-            for it in first.ifs.iter().chain(results.into_iter().flatten()) {
-                this.visit_expr(it);
+            for expression in first.ifs.iter().chain(results.into_iter().flatten()) {
+                this.visit_expr(expression);
             }
         });
     }
@@ -183,7 +183,9 @@ impl<'a> Collector<'a> {
 
     fn add_path(&mut self, path: Vec<&'a str>) {
         match self.scopes.last_mut() {
-            Some(scope) => _ = scope.paths.insert(path),
+            Some(scope) => {
+                scope.paths.insert(path);
+            }
             None => self.add_global(&path),
         }
     }
@@ -217,7 +219,9 @@ impl<'a> Collector<'a> {
             None => name != bound && REFLECTIVE_GLOBALS.contains(&full_name),
         });
         match self.scopes.last_mut() {
-            Some(scope) => _ = scope.global.insert(bound),
+            Some(scope) => {
+                scope.global.insert(bound);
+            }
             None => self.bind(bound),
         }
 
@@ -256,34 +260,38 @@ impl<'a> Visitor<'a> for Collector<'a> {
         match statement {
             Stmt::FunctionDef(function) => {
                 self.bind(function.name.as_str());
-                for it in function.decorator_list.iter() {
-                    self.visit_decorator(it);
+                for decorator in function.decorator_list.iter() {
+                    self.visit_decorator(decorator);
                 }
-                for it in function.type_params.iter() {
-                    self.visit_type_params(it);
+                if let Some(type_params) = &function.type_params {
+                    self.visit_type_params(type_params);
                 }
 
                 self.visit_parameters(&function.parameters);
-                for it in function.returns.iter() {
-                    self.visit_expr(it);
+                if let Some(annotation) = &function.returns {
+                    self.visit_expr(annotation);
                 }
                 let body = |this: &mut Self| this.visit_body(&function.body);
                 self.in_function(Some(&function.parameters), body);
             }
             Stmt::ClassDef(class) => {
                 self.bind(class.name.as_str());
-                for it in class.decorator_list.iter() {
-                    self.visit_decorator(it);
+                for decorator in class.decorator_list.iter() {
+                    self.visit_decorator(decorator);
                 }
-                for it in class.type_params.iter() {
-                    self.visit_type_params(it);
+                if let Some(type_params) = &class.type_params {
+                    self.visit_type_params(type_params);
                 }
-                for it in class.arguments.iter() {
-                    self.visit_arguments(it);
+                if let Some(arguments) = &class.arguments {
+                    self.visit_arguments(arguments);
                 }
                 self.in_scope(true, |this| this.visit_body(&class.body));
             }
-            Stmt::Import(import) => import.names.iter().for_each(|it| self.add_import(None, it)),
+            Stmt::Import(import) => {
+                for alias in import.names.iter() {
+                    self.add_import(None, alias);
+                }
+            }
             Stmt::ImportFrom(import) => {
                 let module = import.module.as_ref().map_or("", |module| module.as_str());
                 let from = format!("{}{module}", if import.level > 0 { "." } else { "" });
@@ -319,24 +327,31 @@ impl<'a> Visitor<'a> for Collector<'a> {
         match expression {
             Expr::Lambda(lambda) => {
                 let parameters = lambda.parameters.as_deref();
-                for it in parameters {
-                    self.visit_parameters(it);
+                if let Some(parameters) = parameters {
+                    self.visit_parameters(parameters);
                 }
                 return self.in_function(parameters, |this| this.visit_expr(&lambda.body));
             }
-            Expr::ListComp(it) => return self.comprehension(&it.generators, [None, Some(&it.elt)]),
-            Expr::SetComp(it) => return self.comprehension(&it.generators, [None, Some(&it.elt)]),
-            Expr::Generator(it) => {
-                return self.comprehension(&it.generators, [None, Some(&it.elt)]);
+            Expr::ListComp(list) => {
+                return self.comprehension(&list.generators, [None, Some(&list.elt)]);
             }
-            Expr::DictComp(it) => {
-                return self.comprehension(&it.generators, [it.key.as_deref(), Some(&it.value)]);
+            Expr::SetComp(set) => {
+                return self.comprehension(&set.generators, [None, Some(&set.elt)]);
+            }
+            Expr::Generator(generator) => {
+                return self.comprehension(&generator.generators, [None, Some(&generator.elt)]);
+            }
+            Expr::DictComp(dict) => {
+                return self
+                    .comprehension(&dict.generators, [dict.key.as_deref(), Some(&dict.value)]);
             }
             Expr::Attribute(attribute) => self.check_name(attribute.attr.as_str()),
             Expr::StringLiteral(string) => self.add_string(string.value.to_str()),
             Expr::Call(call) if call.arguments.is_empty() && self.scopes.is_empty() => {
                 let name = call.func.as_name_expr();
-                self.reflect_if(name.is_some_and(|it| SCOPE_BUILTINS.contains(&it.id.as_str())));
+                self.reflect_if(
+                    name.is_some_and(|function| SCOPE_BUILTINS.contains(&function.id.as_str())),
+                );
             }
             _ => {}
         }
@@ -345,7 +360,7 @@ impl<'a> Visitor<'a> for Collector<'a> {
 
     fn visit_except_handler(&mut self, handler: &'a ExceptHandler) {
         let ExceptHandler::ExceptHandler(clause) = handler;
-        for name in clause.name.iter() {
+        if let Some(name) = &clause.name {
             self.bind(name.as_str());
         }
         visitor::walk_except_handler(self, handler);
@@ -353,12 +368,12 @@ impl<'a> Visitor<'a> for Collector<'a> {
 
     fn visit_pattern(&mut self, pattern: &'a Pattern) {
         let name = match pattern {
-            Pattern::MatchAs(it) => it.name.as_ref(),
-            Pattern::MatchStar(it) => it.name.as_ref(),
-            Pattern::MatchMapping(it) => it.rest.as_ref(),
+            Pattern::MatchAs(capture) => capture.name.as_ref(),
+            Pattern::MatchStar(star) => star.name.as_ref(),
+            Pattern::MatchMapping(mapping) => mapping.rest.as_ref(),
             _ => None,
         };
-        for name in name {
+        if let Some(name) = name {
             self.bind(name.as_str());
         }
         visitor::walk_pattern(self, pattern);

@@ -47,7 +47,8 @@ struct Selection<'a> {
 
 impl<'a> Selection<'a> {
     fn of(modules: &Modules<'a>, entry: &'a EntryPoints) -> Self {
-        let is_known = entry.function.is_some() && modules.iter().all(|(_, it)| it.is_some());
+        let is_known =
+            entry.function.is_some() && modules.iter().all(|(_, outline)| outline.is_some());
         let mut this = Selection {
             imports: Imports::of(modules),
             deferred: HashMap::new(),
@@ -104,7 +105,7 @@ impl<'a> Selection<'a> {
         self.pending
             .extend(originals.map(|original| (*original, reason)));
         let parts = self.deferred.remove(name).unwrap_or_default();
-        let (counted, waiting): (Vec<_>, Vec<_>) = parts.iter().partition(|it| self.counts(it));
+        let (counted, waiting): (Vec<_>, Vec<_>) = parts.iter().partition(|part| self.counts(part));
         self.deferred.insert(name, waiting);
         for part in counted {
             self.follow(part);
@@ -253,7 +254,7 @@ impl<'a> Imports<'a> {
             if depth > 0
                 && path
                     .get(depth)
-                    .is_none_or(|it| NAMESPACE_ATTRIBUTES.contains(&&**it))
+                    .is_none_or(|attribute| NAMESPACE_ATTRIBUTES.contains(&&**attribute))
             {
                 reflection = reflection.max(Reflection::AllDefinitions);
             }

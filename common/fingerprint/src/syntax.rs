@@ -20,7 +20,7 @@ const STACK_BYTES_PER_SOURCE_BYTE: usize = 256;
 pub fn with_statements<T>(source: &[u8], visit: impl FnOnce(&[Stmt]) -> T) -> Option<T> {
     let text = str::from_utf8(source)
         .ok()
-        .filter(|it| it.len() as u64 <= SOURCE_BYTES_MAX)?;
+        .filter(|text| text.len() as u64 <= SOURCE_BYTES_MAX)?;
     if text.contains('\0') || declares_other_encoding(text) || may_have_surrogates(text) {
         return None;
     }

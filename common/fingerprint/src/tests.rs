@@ -51,8 +51,8 @@ fn analyse(sources: &[&[u8]], entry: &EntryPoints) -> Fingerprints {
     let read = |module: ImportedModule<'_>| {
         sources
             .iter()
-            .find(|it| Digest::of(it) == module.hash)
-            .map(|it| it.to_vec())
+            .find(|source| Digest::of(source) == module.hash)
+            .map(|source| source.to_vec())
     };
     fingerprints(&Vec::from_iter(modules), entry, &read)
 }
@@ -76,7 +76,7 @@ fn changes_for(entry: &EntryPoints, [flow, util]: [&str; 2], [from, to]: [&str; 
     let changed = old
         .definitions
         .iter()
-        .filter(|it| !new.definitions.contains(it));
+        .filter(|definition| !new.definitions.contains(definition));
     let names = changed
         .map(|(name, _)| &**name)
         .chain((old.rest != new.rest).then_some("rest"));

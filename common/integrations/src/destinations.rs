@@ -272,11 +272,13 @@ impl Destinations {
                 if let Some((_, destination)) = found {
                     return Ok(destination.clone());
                 }
-                let target = env::var(notifier_variable(name)).ok();
-                let target =
-                    target.filter(|_| kind == SinkKind::Notifier && self.namespace.is_default());
-                let target = target.ok_or_else(|| RefusalReason::Unknown(name.clone()))?;
-                return parse_destination(kind, &target).map_err(RefusalReason::Invalid);
+                if kind == SinkKind::Notifier
+                    && self.namespace.is_default()
+                    && let Ok(target) = env::var(notifier_variable(name))
+                {
+                    return parse_destination(kind, &target).map_err(RefusalReason::Invalid);
+                }
+                return Err(RefusalReason::Unknown(name.clone()));
             }
             ServiceAddress::Url(text) | ServiceAddress::Plugin(text) => text.clone(),
             ServiceAddress::UrlVariable(_) if !is_trusted => {
@@ -385,11 +387,11 @@ fn parse_destination(kind: SinkKind, text: &str) -> Result<Destination, InvalidD
 
 fn granted<T>(
     parse: impl Fn(&str) -> Result<T, InvalidDestination> + Clone,
-) -> impl Fn(&str) -> Result<Granted<T>, String> + Clone {
+) -> impl Fn(&str) -> Result<Granted<T>, Error> + Clone {
     move |text| {
         let parse =
             |value: &str| parse(value).map_err(|error| Error::new(Code::Usage, error.to_string()));
-        Granted::parse(text, parse).map_err(|error| error.message)
+        Granted::parse(text, parse)
     }
 }
 

@@ -1,5 +1,6 @@
 //! A blocking JSON client on top of the object store's HTTP client.
 
+use std::fmt;
 use std::time::Duration;
 
 use http::Request;
@@ -102,6 +103,12 @@ impl HttpError {
             message: innermost.to_string(),
             body: Json::Null,
         }
+    }
+}
+
+impl fmt::Display for HttpError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
     }
 }
 

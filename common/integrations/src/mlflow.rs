@@ -21,11 +21,22 @@ const PARAMETER_LENGTH_MAX: usize = 500;
 /// The longest name that the server accepts.
 const KEY_LENGTH_MAX: usize = 250;
 
-pub struct MlflowClient {
+pub(crate) struct MlflowClient {
     http: BlockingHttpClient,
     url: String,
     authorization: Option<String>,
     deadline: Instant,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MlflowError {
+    #[error("{0}")]
+    Client(HttpError),
+    /// `reason` is the server's own message, if it has sent one.
+    #[error("{url}: {reason}")]
+    Request { url: String, reason: String },
+    #[error("{url}: the response contains no run ID")]
+    NoRunId { url: String },
 }
 
 /// The credentials that a server gets.
@@ -56,20 +67,12 @@ pub enum TerminalStatus {
 
 impl MlflowClient {
     /// A client for one delivery.
-    pub fn new(url: &WebUrl, credentials: MlflowCredentials) -> Result<Self, String> {
-        let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
-        let token = variable("MLFLOW_TRACKING_TOKEN").map(|token| format!("Bearer {token}"));
-        let authorization = token.or_else(|| {
-            let user = variable("MLFLOW_TRACKING_USERNAME")?;
-            let password = variable("MLFLOW_TRACKING_PASSWORD").unwrap_or_default();
-            Some(format!(
-                "Basic {}",
-                BASE64_STANDARD.encode(format!("{user}:{password}"))
-            ))
-        });
-        let authorization =
-            authorization.filter(|_| credentials == MlflowCredentials::FromEnvironment);
-        let http = BlockingHttpClient::new().map_err(|error| error.message)?;
+    pub fn new(url: &WebUrl, credentials: MlflowCredentials) -> Result<Self, MlflowError> {
+        let authorization = match credentials {
+            MlflowCredentials::FromEnvironment => authorization_from_environment(),
+            MlflowCredentials::None => None,
+        };
+        let http = BlockingHttpClient::new().map_err(MlflowError::Client)?;
         let url = url.as_str().trim_end_matches('/').to_owned();
         Ok(MlflowClient {
             http,
@@ -85,7 +88,7 @@ impl MlflowClient {
         experiment: &str,
         name: &str,
         timestamp: i64,
-    ) -> Result<String, String> {
+    ) -> Result<String, MlflowError> {
         let created = self.post("experiments/create", &json!({ "name": experiment }));
         let id = match created {
             Ok(created) => created["experiment_id"].clone(),
@@ -93,33 +96,38 @@ impl MlflowClient {
                 let filter = format!("name = '{}'", experiment.replace('\'', "\\'"));
                 let search = json!({ "filter": filter, "max_results": 1 });
                 let found = self.post("experiments/search", &search);
-                let found = found.map_err(|error| self.describe_error(&error))?;
+                let found = found.map_err(|error| self.request_error(&error))?;
                 found["experiments"][0]["experiment_id"].clone()
             }
-            Err(error) => return Err(self.describe_error(&error)),
+            Err(error) => return Err(self.request_error(&error)),
         };
 
         let run = json!({ "experiment_id": id, "run_name": name, "start_time": timestamp });
         let run = self
             .post("runs/create", &run)
-            .map_err(|error| self.describe_error(&error))?;
+            .map_err(|error| self.request_error(&error))?;
         let id = run["run"]["info"]["run_id"].as_str();
-        id.map(str::to_owned)
-            .ok_or_else(|| format!("{}: the response contains no run ID", self.url))
+        id.map(str::to_owned).ok_or_else(|| MlflowError::NoRunId {
+            url: self.url.clone(),
+        })
     }
 
-    pub fn log_metrics(&self, run: &str, points: &[MlflowMetric]) -> Result<(), String> {
+    pub fn log_metrics(&self, run: &str, points: &[MlflowMetric]) -> Result<(), MlflowError> {
         for batch in points.chunks(METRICS_MAX) {
             let metrics: Vec<Json> = batch.iter().map(MlflowMetric::to_json).collect();
             let batch = json!({ "run_id": run, "metrics": metrics });
             self.post("runs/log-batch", &batch)
-                .map_err(|error| self.describe_error(&error))?;
+                .map_err(|error| self.request_error(&error))?;
         }
         Ok(())
     }
 
     /// Logs parameters. MLflow rejects changes to existing ones, which is ignored.
-    pub fn log_parameters(&self, run: &str, values: &[(String, String)]) -> Result<(), String> {
+    pub fn log_parameters(
+        &self,
+        run: &str,
+        values: &[(String, String)],
+    ) -> Result<(), MlflowError> {
         for batch in values.chunks(PARAMETERS_MAX) {
             let parameters: Vec<Json> = batch
                 .iter()
@@ -131,7 +139,7 @@ impl MlflowClient {
             let batch = json!({ "run_id": run, "params": parameters });
             match self.post("runs/log-batch", &batch) {
                 Err(error) if error.body["error_code"] != "INVALID_PARAMETER_VALUE" => {
-                    return Err(self.describe_error(&error));
+                    return Err(self.request_error(&error));
                 }
                 _ => {}
             }
@@ -145,7 +153,7 @@ impl MlflowClient {
         name: &str,
         outcome: TerminalStatus,
         timestamp: i64,
-    ) -> Result<(), String> {
+    ) -> Result<(), MlflowError> {
         let status = match outcome {
             TerminalStatus::Finished => "FINISHED",
             TerminalStatus::Failed => "FAILED",
@@ -155,7 +163,7 @@ impl MlflowClient {
             json!({ "run_id": run, "run_name": name, "status": status, "end_time": timestamp });
         self.post("runs/update", &update)
             .map(drop)
-            .map_err(|error| self.describe_error(&error))
+            .map_err(|error| self.request_error(&error))
     }
 
     fn post(&self, path: &str, body: &Json) -> Result<Json, HttpError> {
@@ -177,13 +185,25 @@ impl MlflowClient {
         self.http.fetch_json(post(&url, &headers, body)?)
     }
 
-    fn describe_error(&self, error: &HttpError) -> String {
-        format!(
-            "{}: {}",
-            self.url,
-            error.body["message"].as_str().unwrap_or(&error.message)
-        )
+    fn request_error(&self, error: &HttpError) -> MlflowError {
+        let reason = error.body["message"].as_str().unwrap_or(&error.message);
+        MlflowError::Request {
+            url: self.url.clone(),
+            reason: reason.to_owned(),
+        }
     }
+}
+
+fn authorization_from_environment() -> Option<String> {
+    let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
+    if let Some(token) = variable("MLFLOW_TRACKING_TOKEN") {
+        return Some(format!("Bearer {token}"));
+    }
+
+    let user = variable("MLFLOW_TRACKING_USERNAME")?;
+    let password = variable("MLFLOW_TRACKING_PASSWORD").unwrap_or_default();
+    let encoded = BASE64_STANDARD.encode(format!("{user}:{password}"));
+    Some(format!("Basic {encoded}"))
 }
 
 impl MlflowMetric {

@@ -5,16 +5,40 @@ pub mod dotenv;
 
 use std::process::Command;
 
-use aws::SecretsManager;
+use aws::{AwsError, SecretsManager};
 use dagmar_common::graph::SecretSource;
 use dagmar_common::plugin::Plugin;
-use dagmar_daemon::subprocess;
+use dagmar_daemon::subprocess::{self, SubprocessError};
 use serde_json::{Value as Json, json};
 
-use crate::plugin::{PluginCall, PluginOperation};
+use crate::plugin::{PluginCall, PluginError, PluginOperation};
 
 /// The value of a secret, or the message for a step that needs it.
 pub type SecretLookup = Result<Vec<u8>, String>;
+
+type Fetched = Result<Vec<u8>, FetchError>;
+
+/// Why a provider gave no value.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error("`{command}` {reason}")]
+    CommandFailed {
+        command: String,
+        reason: SubprocessError,
+    },
+    #[error("`{command}` printed nothing")]
+    NoOutput { command: String },
+    #[error(transparent)]
+    Plugin(#[from] PluginError),
+    #[error("the plugin `{plugin}` did not return the secret")]
+    NotReturned { plugin: String },
+    #[error(transparent)]
+    Aws(#[from] AwsError),
+    #[error("the secret `{location}` is not a JSON object")]
+    NotJson { location: String },
+    #[error("the secret `{location}` has no key `{key}`")]
+    MissingKey { location: String, key: String },
+}
 
 /// Looks up each of `names`; None for a source that the worker reads itself. A submitter chooses
 /// the programs that are run, so `command` must start them with the rights of a step.
@@ -23,7 +47,7 @@ pub fn fetch(
     names: &[&str],
     command: impl Fn(&str) -> Command,
 ) -> Option<Vec<SecretLookup>> {
-    let lookups = match source {
+    let fetched = match source {
         SecretSource::Command { text } => Ok(names
             .iter()
             .map(|name| from_command(command("/bin/sh"), text, name))
@@ -36,7 +60,14 @@ pub fn fetch(
         } => from_aws(region, prefix, location, names),
         _ => return None,
     };
-    Some(lookups.unwrap_or_else(|reason| vec![Err(reason); names.len()]))
+
+    Some(match fetched {
+        Ok(values) => values
+            .into_iter()
+            .map(|value| value.map_err(|error| error.to_string()))
+            .collect(),
+        Err(error) => vec![Err(error.to_string()); names.len()],
+    })
 }
 
 /// Editors and `echo` append a newline that is not part of the secret.
@@ -47,42 +78,42 @@ pub fn trim_line_end(mut value: Vec<u8>) -> Vec<u8> {
     value
 }
 
-fn from_command(mut shell: Command, text: &str, name: &str) -> SecretLookup {
-    let value = subprocess::run(
-        shell.args(["-c", text]).env("DAGMAR_SECRET", name),
-        b"",
-        subprocess::TIMEOUT,
-    );
-    match trim_line_end(value.map_err(|reason| format!("`{text}` {reason}"))?) {
-        value if value.is_empty() => Err(format!("`{text}` printed nothing")),
-        value => Ok(value),
+fn from_command(mut shell: Command, text: &str, name: &str) -> Fetched {
+    shell.args(["-c", text]).env("DAGMAR_SECRET", name);
+    let output = subprocess::run(&mut shell, b"", subprocess::TIMEOUT).map_err(|reason| {
+        let command = text.to_owned();
+        FetchError::CommandFailed { command, reason }
+    })?;
+
+    let value = trim_line_end(output);
+    if value.is_empty() {
+        let command = text.to_owned();
+        return Err(FetchError::NoOutput { command });
     }
+    Ok(value)
 }
 
 fn from_plugin(
     plugin: &Plugin,
     names: &[&str],
     command: impl Fn(&str) -> Command,
-) -> Result<Vec<SecretLookup>, String> {
+) -> Result<Vec<Fetched>, FetchError> {
     let params = json!({ "names": names });
     let call = PluginCall {
         plugin,
         operation: PluginOperation::GetSecrets,
         params,
     };
-    let result = call.send(command).map_err(|error| error.to_string())?;
-    let invalid = || {
-        call.invalid_result("an object of strings in `result.secrets`")
-            .to_string()
-    };
+    let result = call.send(command)?;
+
+    let invalid = || call.invalid_result("an object of strings in `result.secrets`");
     let secrets = result["secrets"].as_object().ok_or_else(invalid)?;
     let get = |name: &&str| match secrets.get(*name) {
         Some(Json::String(value)) => Ok(value.clone().into_bytes()),
-        None | Some(Json::Null) => Err(format!(
-            "the plugin `{}` did not return the secret",
-            plugin.binary_name()
-        )),
-        Some(_) => Err(invalid()),
+        None | Some(Json::Null) => Err(FetchError::NotReturned {
+            plugin: plugin.binary_name(),
+        }),
+        Some(_) => Err(FetchError::Plugin(invalid())),
     };
     Ok(names.iter().map(get).collect())
 }
@@ -92,25 +123,32 @@ fn from_aws(
     prefix: &str,
     location: &str,
     names: &[&str],
-) -> Result<Vec<SecretLookup>, String> {
+) -> Result<Vec<Fetched>, FetchError> {
     let manager = SecretsManager::open(region)?;
     if location.is_empty() {
         let get = |name: &&str| {
             manager
                 .get(&format!("{prefix}{name}"))
                 .map(String::into_bytes)
+                .map_err(FetchError::Aws)
         };
         return Ok(names.iter().map(get).collect());
     }
 
-    let object: Json = serde_json::from_str(&manager.get(location)?)
-        .map_err(|_| format!("the secret `{location}` is not a JSON object"))?;
-    let get = |name: &&str| match &object[format!("{prefix}{name}")] {
-        Json::String(value) => Ok(value.clone().into_bytes()),
-        Json::Null => Err(format!(
-            "the secret `{location}` has no key `{prefix}{name}`"
-        )),
-        other => Ok(other.to_string().into_bytes()),
+    let text = manager.get(location)?;
+    let object: Json = serde_json::from_str(&text).map_err(|_| FetchError::NotJson {
+        location: location.to_owned(),
+    })?;
+    let get = |name: &&str| {
+        let key = format!("{prefix}{name}");
+        match &object[key.as_str()] {
+            Json::String(value) => Ok(value.clone().into_bytes()),
+            Json::Null => Err(FetchError::MissingKey {
+                location: location.to_owned(),
+                key,
+            }),
+            other => Ok(other.to_string().into_bytes()),
+        }
     };
     Ok(names.iter().map(get).collect())
 }

@@ -7,7 +7,33 @@ mod database;
 mod postgres;
 mod sqlite;
 
+use std::io;
+use std::time::Duration;
+
+use dagmar_common::error::Error;
 pub use database::{Database, InvalidDatabase};
+
+/// Why rows could not be replaced.
+#[derive(Debug, thiserror::Error)]
+pub enum SqlError {
+    /// The [`RowSource`] has failed.
+    #[error(transparent)]
+    Rows(Error),
+    #[error(transparent)]
+    Sqlite(#[from] rusqlite::Error),
+    #[error("{path}: {error}")]
+    InFile { path: String, error: Box<SqlError> },
+    #[error("{}", postgres::describe_error(.0))]
+    Postgres(tokio_postgres::Error),
+    #[error(transparent)]
+    Runtime(io::Error),
+    #[error(transparent)]
+    Tls(rustls::Error),
+    #[error("timed out after {} s", .0.as_secs())]
+    TimedOut(Duration),
+    #[error("no response within {} s", .0.as_secs())]
+    NoResponse(Duration),
+}
 
 /// A table whose first column is the key.
 #[derive(Clone, Copy, Debug)]
@@ -29,10 +55,10 @@ pub enum ColumnType {
 pub type Row = Vec<Option<String>>;
 
 /// Stores one row.
-pub type RowSink<'a> = &'a mut dyn FnMut(Row) -> Result<(), String>;
+pub type RowSink<'a> = &'a mut dyn FnMut(Row) -> Result<(), SqlError>;
 
 /// Emits all rows of a table.
-pub type RowSource<'a> = &'a dyn Fn(&Table, RowSink<'_>) -> Result<(), String>;
+pub type RowSource<'a> = &'a dyn Fn(&Table, RowSink<'_>) -> Result<(), SqlError>;
 
 /// Replaces the rows of a key in all tables in one transaction, creating missing tables.
 pub fn replace(
@@ -40,7 +66,7 @@ pub fn replace(
     tables: &[Table],
     key: &str,
     rows: RowSource<'_>,
-) -> Result<(), String> {
+) -> Result<(), SqlError> {
     match database {
         Database::Sqlite(path) => sqlite::replace(path, tables, key, rows),
         Database::Postgres(config) => postgres::replace(config, tables, key, rows),

@@ -5,14 +5,16 @@ use serde_json::Value as Json;
 use crate::http::{BlockingHttpClient, HttpError, post};
 
 /// Posts a JSON message with extra headers, and waits for the response.
-pub fn send(url: &str, headers: &[(String, String)], message: &Json) -> Result<(), String> {
-    let try_send = || -> Result<(), HttpError> {
-        let defaults = [("content-type", "application/json")].into_iter();
-        let headers = headers
-            .iter()
-            .map(|(name, value)| (name.as_str(), value.as_str()));
-        let request = post(url, &defaults.chain(headers).collect::<Vec<_>>(), message)?;
-        BlockingHttpClient::new()?.send(request)
-    };
-    try_send().map_err(|error| error.message)
+pub(crate) fn send(
+    url: &str,
+    headers: &[(String, String)],
+    message: &Json,
+) -> Result<(), HttpError> {
+    let mut all_headers = vec![("content-type", "application/json")];
+    for (name, value) in headers {
+        all_headers.push((name.as_str(), value.as_str()));
+    }
+
+    let request = post(url, &all_headers, message)?;
+    BlockingHttpClient::new()?.send(request)
 }

@@ -68,6 +68,14 @@ impl From<InvalidContext> for Error {
     }
 }
 
+fn require(field: &'static str, is_valid: bool) -> Result<(), InvalidContext> {
+    if is_valid {
+        Ok(())
+    } else {
+        Err(InvalidContext::Malformed(field))
+    }
+}
+
 impl RunContext {
     pub fn from_bytes(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
         Ok(RunContext::decode(bytes)?)
@@ -83,6 +91,15 @@ impl RunContext {
 
     /// Checks what the types cannot express.
     pub fn validate(&self) -> Result<(), InvalidContext> {
+        self.validate_sizes()?;
+        self.namespace()?;
+        require("jobs", self.jobs != Some(0))?;
+        self.validate_services()?;
+        self.validate_history()?;
+        self.validate_preceding_steps()
+    }
+
+    fn validate_sizes(&self) -> Result<(), InvalidContext> {
         let size = self.encoded_len();
         if size > RUN_CONTEXT_BYTES_MAX {
             return Err(InvalidContext::TooLarge(size));
@@ -100,17 +117,10 @@ impl RunContext {
                 return Err(InvalidContext::TooLong(field));
             }
         }
+        Ok(())
+    }
 
-        let require = |field, is_valid: bool| {
-            if is_valid {
-                Ok(())
-            } else {
-                Err(InvalidContext::Malformed(field))
-            }
-        };
-
-        self.namespace()?;
-        require("jobs", self.jobs != Some(0))?;
+    fn validate_services(&self) -> Result<(), InvalidContext> {
         require(
             "notifier.target",
             self.notifier.is_none() || self.notifier_address().is_some(),
@@ -136,7 +146,11 @@ impl RunContext {
             let target = store.as_ref().and_then(|store| store.target.as_ref());
             require(field, target.is_none_or(|target| target.address.is_some()))?;
         }
+        Ok(())
+    }
 
+    /// Checks what refers to earlier runs, generations and attempts.
+    fn validate_history(&self) -> Result<(), InvalidContext> {
         let original = self.original_run_id.as_deref();
         require(
             "original_run_id",
@@ -165,18 +179,22 @@ impl RunContext {
                 checkpoint.key.is_some() && checkpoint.tree.is_some(),
             )?;
         }
+        Ok(())
+    }
 
-        if let Some(PrecedingSteps {
+    fn validate_preceding_steps(&self) -> Result<(), InvalidContext> {
+        let Some(PrecedingSteps {
             state,
             failures_json,
         }) = &self.preceding_steps
-        {
-            let is_state = matches!(state.as_str(), "succeeded" | "failed" | "cancelled");
-            require("preceding_steps.state", is_state)?;
-            let failures = serde_json::from_str::<Vec<serde_json::Value>>(failures_json);
-            require("preceding_steps.failures_json", failures.is_ok())?;
-        }
-        Ok(())
+        else {
+            return Ok(());
+        };
+
+        let is_state = matches!(state.as_str(), "succeeded" | "failed" | "cancelled");
+        require("preceding_steps.state", is_state)?;
+        let failures = serde_json::from_str::<Vec<serde_json::Value>>(failures_json);
+        require("preceding_steps.failures_json", failures.is_ok())
     }
 
     /// The name under which the pipeline is deployed, or else its own name, or that of its file.
@@ -220,7 +238,7 @@ impl RunContext {
     pub fn notifies_of(&self, status: RunStatus) -> bool {
         self.notifier
             .as_ref()
-            .is_some_and(|it| !it.failures_only || status != RunStatus::Succeeded)
+            .is_some_and(|notifier| !notifier.failures_only || status != RunStatus::Succeeded)
     }
 
     pub fn notifier_address(&self) -> Option<&ServiceAddress> {
@@ -252,7 +270,7 @@ impl RunContext {
     /// The snapshot of an attempt of the step at a dot path. None as its start stands for now.
     pub fn snapshot_at(&self, path: &str, started_at: Option<WallTime>) -> Option<Digest> {
         let mut replaced = self.replaced_snapshots.iter();
-        let replaced = started_at.and_then(|at| replaced.find(|it| it.until >= Some(at)));
+        let replaced = started_at.and_then(|at| replaced.find(|earlier| earlier.until >= Some(at)));
         let pinned = self.step_snapshots.get(path).copied();
         pinned.or_else(|| replaced.map_or(self.snapshot(), |replaced| replaced.snapshot))
     }
@@ -261,7 +279,7 @@ impl RunContext {
     pub fn identity_of(&self, snapshot: Option<Digest>) -> Option<&CodeIdentity> {
         self.code_identities
             .iter()
-            .rfind(|it| it.snapshot == snapshot && !it.is_change)
+            .rfind(|identity| identity.snapshot == snapshot && !identity.is_change)
     }
 
     /// Forgets the snapshots and their commits, for a run that gets other code.

@@ -42,11 +42,11 @@ impl RunContext {
         }
 
         let parent = deployment.parent.iter();
-        events.extend(parent.map(|it| {
+        events.extend(parent.map(|parent| {
             format!(
                 "step {} of {}",
-                crate::step_path::format_step_path(&it.step),
-                it.run_id
+                crate::step_path::format_step_path(&parent.step),
+                parent.run_id
             )
         }));
         events.extend(
@@ -67,22 +67,23 @@ impl RunContext {
 
     /// The fields of the run log that say what the run is for and what started it, if it has them.
     pub(crate) fn origin_fields(&self) -> impl Iterator<Item = (&'static str, Json)> {
-        let deployment = self.deployment.as_ref().map(|it| {
+        let deployment = self.deployment.as_ref().map(|deployment| {
             json!({
-                "pipeline": it.pipeline,
-                "version": it.version,
-                "trigger": it.trigger().as_str(),
-                "upstream_runs": it.upstream_runs,
-                "object": it.object,
-                "backfill": it.backfill,
-                "parent_run": it.parent.as_ref().map(|parent| &parent.run_id),
-                "idempotency_key": it.idempotency_key,
+                "pipeline": deployment.pipeline,
+                "version": deployment.version,
+                "trigger": deployment.trigger().as_str(),
+                "upstream_runs": deployment.upstream_runs,
+                "object": deployment.object,
+                "backfill": deployment.backfill,
+                "parent_run": deployment.parent.as_ref().map(|parent| &parent.run_id),
+                "idempotency_key": deployment.idempotency_key,
                 "user": self.owner().map(|user| &user.name),
             })
         });
-        let partition = self.partition.as_ref().map(|it| {
-            let [start, end] = [it.start_time, it.end_time].map(|at| Some(at?.rfc3339_seconds()));
-            json!({ "key": it.key, "start": start, "end": end })
+        let partition = self.partition.as_ref().map(|partition| {
+            let [start, end] =
+                [partition.start_time, partition.end_time].map(|at| Some(at?.rfc3339_seconds()));
+            json!({ "key": partition.key, "start": start, "end": end })
         });
         let time = self
             .scheduled_time

@@ -121,7 +121,7 @@ impl Task {
         let names = self
             .templates()
             .flat_map(Template::placeholders)
-            .map(|it| it.name());
+            .map(|placeholder| placeholder.name());
         names.filter(|name| self.argument(name).is_none())
     }
 
@@ -161,14 +161,14 @@ impl Task {
         for pattern in patterns.filter(|text| !Template(text).is_plain()) {
             let result = Template(pattern)
                 .to_pattern(&values)
-                .and_then(|it| charge(it, &mut budget));
+                .and_then(|bound| charge(bound, &mut budget));
             *pattern = result.map_err(|error| BindError::in_template("catalog", pattern, error))?;
         }
 
         for value in variables.filter(|text| !Template(text).is_plain()) {
             let result = self
                 .bind_variable(value, &values)
-                .and_then(|it| charge(it, &mut budget));
+                .and_then(|bound| charge(bound, &mut budget));
             *value = result.map_err(|error| BindError::in_template("env", value, error))?;
         }
 
@@ -215,7 +215,7 @@ impl Task {
             .iter()
             .chain(&self.catalog.put)
             .chain(variables)
-            .map(|it| Template(it))
+            .map(|text| Template(text))
     }
 }
 
@@ -248,7 +248,7 @@ mod tests {
             from: from.into(),
         };
         let mut task = Task {
-            arguments: with.map(|it| vec![argument(it)]),
+            arguments: with.map(|from| vec![argument(from)]),
             ..Task::default()
         };
         task.catalog.put.push(put.to_owned());

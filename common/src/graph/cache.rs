@@ -78,7 +78,7 @@ mod tests {
             assert!(ignoring(patterns).verify().is_err(), "{patterns:?}");
         }
         let ignored_variables = (0..=IGNORED_VARIABLES_MAX)
-            .map(|it| format!("V{it:04}"))
+            .map(|number| format!("V{number:04}"))
             .collect();
         assert!(
             CachePolicy {

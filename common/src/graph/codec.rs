@@ -244,9 +244,9 @@ pub(super) fn result_from_wire(json: String) -> Result<Value, DecodeError> {
     }
 }
 
-fn task_to_wire(task: &Task) -> wire::Task {
+fn function_to_wire(function: &Function) -> wire::task::Function {
     use wire::task::Function as Wire;
-    let function = match &task.function {
+    match function {
         Function::Process(TaskCommand::Argv(argv)) => Wire::Argv(wire::Argv { args: argv.clone() }),
         Function::Process(TaskCommand::Script { text, shell }) => {
             Wire::Script(script_to_wire(text.clone(), shell))
@@ -270,10 +270,41 @@ fn task_to_wire(task: &Task) -> wire::Task {
             python_values: function.python_values.clone(),
         }),
         Function::Noop => Wire::Noop(wire::Noop {}),
-    };
+    }
+}
 
+fn resources_to_wire(task: &Task) -> wire::Resources {
+    let amounts = task.placement.amounts.iter().cloned();
+    wire::Resources {
+        cpu_millis: task.resources.cpu_millis,
+        requests: amounts.map(amount_to_wire).collect(),
+    }
+}
+
+fn python_environment_to_wire(python: PythonEnvironment) -> wire::PythonEnvironment {
+    let PythonEnvironment {
+        version,
+        packages,
+        requirements,
+        lockfile,
+        pin,
+    } = python;
+    let pin = pin.map(|pin| wire::PythonPin {
+        packages: pin.requirements(),
+        version: pin.version,
+    });
+    wire::PythonEnvironment {
+        version,
+        packages,
+        requirements,
+        lockfile,
+        pin,
+    }
+}
+
+fn task_to_wire(task: &Task) -> wire::Task {
     wire::Task {
-        function: Some(function),
+        function: Some(function_to_wire(&task.function)),
         arguments: task.arguments.as_ref().map(|arguments| wire::Arguments {
             entries: arguments.iter().map(argument_to_wire).collect(),
         }),
@@ -284,16 +315,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
             max_micros: backoff.max.0,
         }),
         time_limit_micros: task.time_limit.map(|limit| limit.0),
-        resources: Some(wire::Resources {
-            cpu_millis: task.resources.cpu_millis,
-            requests: task
-                .placement
-                .amounts
-                .iter()
-                .cloned()
-                .map(amount_to_wire)
-                .collect(),
-        }),
+        resources: Some(resources_to_wire(task)),
         exclusive: task.guarantees.exclusive,
         at_most_once: task.guarantees.at_most_once,
         mutex: task.mutex.clone().unwrap_or_default(),
@@ -308,26 +330,11 @@ fn task_to_wire(task: &Task) -> wire::Task {
         working_dir: task.environment.working_dir.clone().unwrap_or_default(),
         container: task.environment.container.clone().unwrap_or_default(),
         executor: task.environment.executor.as_ref().map(Plugin::to_string),
-        python_environment: task.environment.python.clone().map(|python| {
-            let PythonEnvironment {
-                version,
-                packages,
-                requirements,
-                lockfile,
-                pin,
-            } = python;
-            let pin = pin.map(|pin| wire::PythonPin {
-                packages: pin.requirements(),
-                version: pin.version,
-            });
-            wire::PythonEnvironment {
-                version,
-                packages,
-                requirements,
-                lockfile,
-                pin,
-            }
-        }),
+        python_environment: task
+            .environment
+            .python
+            .clone()
+            .map(python_environment_to_wire),
         returns: task.returns.iter().map(return_to_wire).collect(),
         catalog: (!task.catalog.is_empty()).then(|| catalog_to_wire(&task.catalog)),
         requires: task
@@ -466,9 +473,9 @@ fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
     })
 }
 
-pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
+fn function_from_wire(message: Option<wire::task::Function>) -> Result<Function, DecodeError> {
     use wire::task::Function as Wire;
-    let function = match message.function {
+    Ok(match message {
         Some(Wire::Argv(argv)) => Function::Process(TaskCommand::Argv(argv.args)),
         Some(Wire::Script(script)) => Function::Process(script_from_wire(script)?),
         Some(Wire::Notebook(notebook)) => Function::Process(TaskCommand::Notebook(Notebook {
@@ -491,14 +498,35 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         })),
         Some(Wire::Noop(wire::Noop {})) => Function::Noop,
         None => return Err(malformed("a task has an unknown function")),
-    };
+    })
+}
 
+fn python_environment_from_wire(message: wire::PythonEnvironment) -> PythonEnvironment {
+    let wire::PythonEnvironment {
+        version,
+        packages,
+        requirements,
+        lockfile,
+        pin,
+    } = message;
+    PythonEnvironment {
+        version,
+        packages,
+        requirements,
+        lockfile,
+        pin: pin.map(pin_from_wire),
+    }
+}
+
+pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
+    let function = function_from_wire(message.function)?;
     let Some(resources) = message.resources else {
         return Err(malformed("a task is missing its resources"));
     };
     let arguments = message
         .arguments
-        .map(|it| it.entries.into_iter().map(argument_from_wire));
+        .map(|arguments| arguments.entries.into_iter().map(argument_from_wire));
+
     Ok(Task {
         function,
         arguments: arguments.map(Iterator::collect).transpose()?,
@@ -540,22 +568,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             working_dir: Some(message.working_dir).filter(|path| !path.is_empty()),
             container: Some(message.container).filter(|image| !image.is_empty()),
             executor: message.executor.map(plugin_from_wire).transpose()?,
-            python: message.python_environment.map(|python| {
-                let wire::PythonEnvironment {
-                    version,
-                    packages,
-                    requirements,
-                    lockfile,
-                    pin,
-                } = python;
-                PythonEnvironment {
-                    version,
-                    packages,
-                    requirements,
-                    lockfile,
-                    pin: pin.map(pin_from_wire),
-                }
-            }),
+            python: message.python_environment.map(python_environment_from_wire),
         },
         returns: message
             .returns
@@ -660,8 +673,15 @@ pub(super) fn parameter_from_wire(message: wire::Parameter) -> Result<Parameter,
 }
 
 pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
+    wire::Composite {
+        mode: Some(mode_to_wire(&composite.mode)),
+        fail_fast: composite.fail_fast,
+    }
+}
+
+fn mode_to_wire(mode: &CompositeMode) -> wire::composite::Mode {
     use wire::composite::Mode;
-    let mode = match &composite.mode {
+    match mode {
         CompositeMode::Map {
             body,
             items,
@@ -670,13 +690,7 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             reducer,
             allowance,
         } => {
-            let (iterate_on, matrix) = match &items.source {
-                ItemSource::Parameter(name) => (name.clone(), Vec::new()),
-                ItemSource::Matrix(dimensions) => (
-                    String::new(),
-                    dimensions.iter().map(dimension_to_wire).collect(),
-                ),
-            };
+            let (iterate_on, matrix) = item_source_to_wire(&items.source);
             Mode::Map(wire::Map {
                 body: body.0,
                 iterate_on,
@@ -687,14 +701,7 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
                 glob: items.glob.clone(),
                 batch: items.batch,
                 matrix,
-                allowance: allowance
-                    .clone()
-                    .map(
-                        |FailureAllowance { max, failures_as }| wire::FailureAllowance {
-                            max,
-                            failures_as,
-                        },
-                    ),
+                allowance: allowance.clone().map(allowance_to_wire),
             })
         }
         CompositeMode::Parallel {
@@ -749,12 +756,23 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             break_on: break_on.clone(),
             index_as: index_as.clone(),
         }),
-    };
-
-    wire::Composite {
-        mode: Some(mode),
-        fail_fast: composite.fail_fast,
     }
+}
+
+/// The fields `iterate_on` and `matrix` of a map, of which one is empty.
+fn item_source_to_wire(source: &ItemSource) -> (String, Vec<wire::Dimension>) {
+    match source {
+        ItemSource::Parameter(name) => (name.clone(), Vec::new()),
+        ItemSource::Matrix(dimensions) => (
+            String::new(),
+            dimensions.iter().map(dimension_to_wire).collect(),
+        ),
+    }
+}
+
+fn allowance_to_wire(allowance: FailureAllowance) -> wire::FailureAllowance {
+    let FailureAllowance { max, failures_as } = allowance;
+    wire::FailureAllowance { max, failures_as }
 }
 
 fn cache_to_wire(cache: &CachePolicy) -> wire::CachePolicy {

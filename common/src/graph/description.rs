@@ -56,7 +56,8 @@ impl Graph {
     /// affect its steps. Sections beyond those of `other` keep their descriptions.
     #[must_use]
     pub fn with_descriptions_of(&self, other: &Graph) -> Graph {
-        let is_beyond = |it: &&StepDescription| it.section.0 as usize >= other.sections.len();
+        let is_beyond =
+            |description: &&StepDescription| description.section.0 as usize >= other.sections.len();
         let kept = self.step_descriptions.iter().filter(is_beyond);
         Graph {
             description: other.description.clone(),

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use thiserror::Error;
 
 use super::{
-    CachePolicy, Composite, CompositeMode, Function, Notebook, PythonEnvironment, PythonFunction,
+    Catalog, Composite, CompositeMode, Function, Notebook, PythonEnvironment, PythonFunction,
     Secrets, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment, secrets,
 };
 use crate::artifact::PathPattern;
@@ -148,62 +148,14 @@ impl Section {
 }
 
 pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str> {
-    let mut parameters: Vec<&str> = Vec::new();
-    match &composite.mode {
-        CompositeMode::Map {
-            items, allowance, ..
-        } => {
-            items.verify()?;
-            parameters.extend(composite.frame_names());
-            parameters.extend(
-                allowance
-                    .iter()
-                    .map(|allowance| allowance.failures_as.as_str()),
-            );
-        }
-        CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
-            if let CompositeMode::Dynamic {
-                parameter,
-                secrets: source,
-                cache_defaults,
-                ..
-            } = &composite.mode
-            {
-                cache_defaults
-                    .cache
-                    .iter()
-                    .try_for_each(CachePolicy::verify)?;
-                secrets::verify(&Secrets {
-                    source: source.clone(),
-                    ..Secrets::default()
-                })?;
-                parameters.push(parameter);
-            }
-            verify_arguments(arguments)?;
-        }
-        CompositeMode::Conditional { parameter, .. } => parameters.push(parameter),
-        CompositeMode::Loop {
-            max_iterations,
-            break_on,
-            index_as,
-            ..
-        } => {
-            if !(1..=LOOP_ITERATIONS_MAX).contains(max_iterations) {
-                return Err("the number of iterations is out of range");
-            }
-            parameters.extend(
-                [break_on, index_as]
-                    .into_iter()
-                    .flatten()
-                    .map(String::as_str),
-            );
-        }
-        CompositeMode::Parallel { .. } => {}
-    }
-
-    if !parameters.into_iter().all(parameter::is_name) {
+    verify_mode(&composite.mode)?;
+    if !own_parameters(composite)
+        .into_iter()
+        .all(parameter::is_name)
+    {
         return Err("invalid parameter name");
     }
+
     let mut names = HashSet::new();
     for branch in composite.branches() {
         if check_step_name(&branch.name).is_err() || !names.insert(&branch.name) {
@@ -215,9 +167,61 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
         return Err("no branches are defined");
     }
     if composite.max_parallel() == Some(0) {
-        Err("max_parallel is zero")
-    } else {
-        Ok(())
+        return Err("max_parallel is zero");
+    }
+    Ok(())
+}
+
+fn verify_mode(mode: &CompositeMode) -> Result<(), &'static str> {
+    match mode {
+        CompositeMode::Map { items, .. } => items.verify(),
+        CompositeMode::Nested { arguments, .. } => verify_arguments(arguments),
+        CompositeMode::Dynamic {
+            arguments,
+            secrets: source,
+            cache_defaults,
+            ..
+        } => {
+            if let Some(cache) = &cache_defaults.cache {
+                cache.verify()?;
+            }
+            secrets::verify(&Secrets {
+                source: source.clone(),
+                ..Secrets::default()
+            })?;
+            verify_arguments(arguments)
+        }
+        CompositeMode::Loop { max_iterations, .. } => {
+            if !(1..=LOOP_ITERATIONS_MAX).contains(max_iterations) {
+                return Err("the number of iterations is out of range");
+            }
+            Ok(())
+        }
+        CompositeMode::Conditional { .. } | CompositeMode::Parallel { .. } => Ok(()),
+    }
+}
+
+/// The parameters that the keys of a composite name, apart from `with` and its source of items.
+fn own_parameters(composite: &Composite) -> Vec<&str> {
+    match &composite.mode {
+        CompositeMode::Map { allowance, .. } => {
+            let mut names = composite.frame_names();
+            if let Some(allowance) = allowance {
+                names.push(allowance.failures_as.as_str());
+            }
+            names
+        }
+        CompositeMode::Dynamic { parameter, .. } | CompositeMode::Conditional { parameter, .. } => {
+            vec![parameter.as_str()]
+        }
+        CompositeMode::Loop {
+            break_on, index_as, ..
+        } => [break_on, index_as]
+            .into_iter()
+            .flatten()
+            .map(String::as_str)
+            .collect(),
+        CompositeMode::Nested { .. } | CompositeMode::Parallel { .. } => Vec::new(),
     }
 }
 
@@ -252,156 +256,170 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     if !task
         .returns
         .iter()
-        .all(|item| parameter::is_name(&item.name))
+        .all(|returned| parameter::is_name(&returned.name))
     {
         return Err("invalid name in `returns`");
     }
 
-    let catalog = &task.catalog;
+    verify_catalog(&task.catalog)?;
+    task.placement.verify()?;
+    verify_poll(task)?;
+    verify_cache(task)?;
+    verify_retry_policy(task)?;
+    if task.time_limit == Some(Span(0)) {
+        return Err("the timeout is zero");
+    }
+
+    verify_exclusion(task)?;
+    if task.resources.cpu_millis == 0 {
+        return Err("the CPU request is zero");
+    }
+    Ok(())
+}
+
+fn verify_catalog(catalog: &Catalog) -> Result<(), &'static str> {
     let patterns = catalog
         .get
         .iter()
         .chain(&catalog.put)
         .chain(&catalog.requested);
-    let mut patterns = patterns.map(|it| Template(it).filled_with("x"));
-    if patterns.any(|pattern| PathPattern::validate(&pattern).is_err()) {
-        return Err("a catalog pattern is malformed or outside the working directory");
-    }
-
-    task.placement.verify()?;
-    if let Some(poll) = task.poll {
-        if poll.every == Span(0) || poll.timeout == Some(Span(0)) {
-            return Err("the interval or the timeout of its polls is zero");
-        }
-        if task.cache.is_some() || task.guarantees.at_most_once || task.max_attempts > 1 {
-            return Err("a polled task must be idempotent, without a cache or retries");
+    for pattern in patterns {
+        if PathPattern::validate(&Template(pattern).filled_with("x")).is_err() {
+            return Err("a catalog pattern is malformed or outside the working directory");
         }
     }
+    Ok(())
+}
 
-    if let Some(cache) = &task.cache {
-        cache.verify()?;
-        if task.guarantees.at_most_once {
-            return Err("a task that is not idempotent cannot be cached");
-        }
+fn verify_poll(task: &Task) -> Result<(), &'static str> {
+    let Some(poll) = task.poll else {
+        return Ok(());
+    };
+    if poll.every == Span(0) || poll.timeout == Some(Span(0)) {
+        return Err("the interval or the timeout of its polls is zero");
     }
+    if task.cache.is_some() || task.guarantees.at_most_once || task.max_attempts > 1 {
+        return Err("a polled task must be idempotent, without a cache or retries");
+    }
+    Ok(())
+}
 
+fn verify_cache(task: &Task) -> Result<(), &'static str> {
+    let Some(cache) = &task.cache else {
+        return Ok(());
+    };
+    cache.verify()?;
+    if task.guarantees.at_most_once {
+        return Err("a task that is not idempotent cannot be cached");
+    }
+    Ok(())
+}
+
+fn verify_retry_policy(task: &Task) -> Result<(), &'static str> {
     if !(1..=ATTEMPTS_MAX).contains(&task.max_attempts) {
         return Err("the number of attempts is out of range");
     }
-    if task
-        .backoff
-        .is_some_and(|backoff| backoff.initial > backoff.max || backoff.max == Span(0))
+    if let Some(backoff) = task.backoff
+        && (backoff.initial > backoff.max || backoff.max == Span(0))
     {
         return Err("the initial backoff is zero or exceeds the maximum");
     }
-
-    if !task.retry_on.is_sorted_by(|item, next| item < next) || task.retry_on.first() == Some(&0) {
+    if !task.retry_on.is_sorted_by(|code, next| code < next) || task.retry_on.first() == Some(&0) {
         return Err("the exit codes to retry on are unsorted or include 0");
     }
-    if task.time_limit == Some(Span(0)) {
-        return Err("the timeout is zero");
-    }
+    Ok(())
+}
 
-    if task
-        .mutex
-        .as_ref()
-        .is_some_and(|name| !is_pool_name(name) || !task.guarantees.exclusive)
+/// Checks the keys that keep other tasks from running at the same time.
+fn verify_exclusion(task: &Task) -> Result<(), &'static str> {
+    if let Some(mutex) = &task.mutex
+        && (!is_pool_name(mutex) || !task.guarantees.exclusive)
     {
         return Err("the mutex name is invalid, or the task is not exclusive");
     }
-
-    if task
-        .pool
-        .as_ref()
-        .is_some_and(|name| !is_pool_name(name) || task.mutex.is_some())
+    if let Some(pool) = &task.pool
+        && (!is_pool_name(pool) || task.mutex.is_some())
     {
         return Err("the pool name is invalid, or the task also has a mutex");
     }
-
     if task.guarantees.exclusive && task.resident_function().is_some() {
         return Err("an exclusive task cannot reuse its process");
     }
-    if task.resources.cpu_millis == 0 {
-        Err("the CPU request is zero")
-    } else {
-        Ok(())
-    }
+    Ok(())
 }
 
 fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
-    if let TaskCommand::Argv(argv)
-    | TaskCommand::Script {
-        shell: Shell::Custom(argv),
-        ..
-    } = command
-    {
+    match command {
+        TaskCommand::Argv(argv) => verify_argv(argv),
+        TaskCommand::Script { text, shell } => verify_script(text, shell),
+        TaskCommand::Notebook(notebook) => verify_notebook(notebook),
+        TaskCommand::Python(function) => verify_python_function(function),
+    }
+}
+
+fn verify_script(text: &str, shell: &Shell) -> Result<(), &'static str> {
+    if let Shell::Custom(argv) = shell {
         verify_argv(argv)?;
     }
 
-    if let TaskCommand::Notebook(Notebook {
-        path,
-        output_path,
-        output_tag,
-        interpreter,
-        import_as,
-        conversion: _,
-    }) = command
-    {
-        let texts = [path, output_path, output_tag]
-            .into_iter()
-            .chain(interpreter);
-        let is_valid = !path.is_empty()
-            && !output_path.is_empty()
-            && texts.chain(import_as).all(|text| !text.contains('\0'))
-            && path.len() + output_path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
-        return if is_valid {
-            Ok(())
-        } else {
-            Err("invalid notebook path")
-        };
-    }
-
-    if let TaskCommand::Python(function) = command {
-        let PythonFunction {
-            path,
-            interpreter,
-            import_as,
-            is_reducer,
-            ..
-        } = function;
-        let is_text = !path.trim().is_empty() && !path.contains('\0');
-        let is_valid = interpreter.as_ref().is_none_or(|path| !path.contains('\0'))
-            && import_as
-                .iter()
-                .all(|name| PythonFunction::is_identifier(name))
-            && (PythonFunction::is_path(path)
-                || is_text && (*is_reducer || PythonFunction::is_lambda(path)))
-            && function
-                .python_values
-                .iter()
-                .all(|name| PythonFunction::is_identifier(name))
-            && path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
-        return if is_valid {
-            Ok(())
-        } else {
-            Err("invalid Python function")
-        };
-    }
-
-    let TaskCommand::Script { text, .. } = command else {
-        return Ok(());
-    };
     if text.trim().is_empty() {
         return Err("the script is empty");
     }
     if text.contains('\0') {
         return Err("the script contains a NUL character");
     }
-
     if text.len() > SCRIPT_BYTES_MAX {
-        Err("the script is too long")
-    } else {
+        return Err("the script is too long");
+    }
+    Ok(())
+}
+
+fn verify_notebook(notebook: &Notebook) -> Result<(), &'static str> {
+    let Notebook {
+        path,
+        output_path,
+        output_tag,
+        interpreter,
+        import_as,
+        conversion: _,
+    } = notebook;
+    let mut texts = [path, output_path, output_tag]
+        .into_iter()
+        .chain(interpreter)
+        .chain(import_as);
+
+    let is_valid = !path.is_empty()
+        && !output_path.is_empty()
+        && texts.all(|text| !text.contains('\0'))
+        && path.len() + output_path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
+    if is_valid {
         Ok(())
+    } else {
+        Err("invalid notebook path")
+    }
+}
+
+fn verify_python_function(function: &PythonFunction) -> Result<(), &'static str> {
+    let PythonFunction {
+        path,
+        interpreter,
+        import_as,
+        is_reducer,
+        python_values,
+        ..
+    } = function;
+    let is_text = !path.trim().is_empty() && !path.contains('\0');
+    let is_expression = is_text && (*is_reducer || PythonFunction::is_lambda(path));
+    let mut names = import_as.iter().chain(python_values);
+
+    let is_valid = interpreter.as_ref().is_none_or(|path| !path.contains('\0'))
+        && names.all(|name| PythonFunction::is_identifier(name))
+        && (PythonFunction::is_path(path) || is_expression)
+        && path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
+    if is_valid {
+        Ok(())
+    } else {
+        Err("invalid Python function")
     }
 }
 

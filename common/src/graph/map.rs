@@ -172,7 +172,10 @@ impl fmt::Display for MapItems {
                 )?;
             }
             ItemSource::Matrix(dimensions) => {
-                let keys: Vec<&str> = dimensions.iter().map(|it| it.key.as_str()).collect();
+                let keys: Vec<&str> = dimensions
+                    .iter()
+                    .map(|dimension| dimension.key.as_str())
+                    .collect();
                 write!(f, "each {}", keys.join(" × "))?;
             }
         }

@@ -1,11 +1,27 @@
 //! Merging one graph into another: a nested file, or a dynamic section.
 
+use thiserror::Error;
+
 use super::{
     Composite, CompositeMode, Condition, DynamicSection, Graph, NodeKind, StepDescription, Task,
     propagate_between_tasks,
 };
 use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo, WaitNo};
 use crate::limits::{DYNAMIC_SECTIONS_MAX, PIPELINE_DEPTH_MAX};
+
+/// Why a graph cannot take a dynamic section.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum DynamicSectionError {
+    #[error("steps are nested more than {PIPELINE_DEPTH_MAX} levels deep")]
+    TooDeep,
+    #[error("only a step of `type: section` can run a generated section")]
+    NotASectionStep,
+    #[error(
+        "a step can run at most {DYNAMIC_SECTIONS_MAX} different generated sections; pass the \
+         values that differ under `with`"
+    )]
+    TooManySections,
+}
 
 impl Graph {
     /// Merges in all tables of `other` except its parameters, and returns the new number of its
@@ -52,9 +68,9 @@ impl Graph {
             }));
         let descriptions = other.step_descriptions.into_iter();
         self.step_descriptions
-            .extend(descriptions.map(|it| StepDescription {
-                section: renumber(it.section),
-                ..it
+            .extend(descriptions.map(|description| StepDescription {
+                section: renumber(description.section),
+                ..description
             }));
         first
     }
@@ -67,16 +83,14 @@ impl Graph {
         (parent, node): (SectionNo, NodeNo),
         source: Digest,
         mut section: Graph,
-    ) -> Result<(), String> {
+    ) -> Result<(), DynamicSectionError> {
         let deepest = (0..).map(SectionNo).take(section.sections.len());
         let deepest = deepest
             .map(|number| section.depth(number))
             .max()
             .unwrap_or_default();
         if self.depth(parent) + 1 + deepest > PIPELINE_DEPTH_MAX {
-            return Err(format!(
-                "steps are nested more than {PIPELINE_DEPTH_MAX} levels deep"
-            ));
+            return Err(DynamicSectionError::TooDeep);
         }
 
         let body = SectionNo(self.sections.len() as u32);
@@ -85,14 +99,11 @@ impl Graph {
             _ => None,
         };
         let Some(CompositeMode::Dynamic { sections, .. }) = mode else {
-            return Err("only a step of `type: section` can run a generated section".to_owned());
+            return Err(DynamicSectionError::NotASectionStep);
         };
 
         if sections.len() >= DYNAMIC_SECTIONS_MAX {
-            return Err(format!(
-                "a step can run at most {DYNAMIC_SECTIONS_MAX} different generated sections; pass \
-                 the values that differ under `with`"
-            ));
+            return Err(DynamicSectionError::TooManySections);
         }
 
         sections.push(DynamicSection {
@@ -154,7 +165,7 @@ impl Graph {
         let descriptions = self
             .step_descriptions
             .iter()
-            .filter(|it| is_new(it.section));
+            .filter(|description| is_new(description.section));
         extended.step_descriptions.extend(descriptions.cloned());
         propagate_between_tasks(&mut extended.tasks);
         extended == *self
@@ -173,7 +184,9 @@ impl Composite {
         match &mut self.mode {
             CompositeMode::Map { body, reducer, .. } => {
                 change(body);
-                reducer.iter_mut().for_each(change);
+                if let Some(reducer) = reducer {
+                    change(reducer);
+                }
             }
             CompositeMode::Nested { body, .. } | CompositeMode::Loop { body, .. } => change(body),
             CompositeMode::Dynamic { sections, .. } => {

@@ -47,6 +47,7 @@ pub use invariants::{
     check_step_name, is_env_name, is_image, is_pool_name,
 };
 pub use map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
+pub use merge::DynamicSectionError;
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
 pub use path::{PathComponent, is_inside};
 pub use placement::{

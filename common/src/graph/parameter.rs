@@ -122,12 +122,13 @@ impl ParameterKind {
     /// Parses a variable such as `DAGMAR_PRM_x`. Tasks receive strings JSON-quoted, but may write
     /// them unquoted.
     pub fn parse_variable(self, text: &str) -> Option<Value> {
-        let quoted = Value::parse(text)
-            .ok()
-            .filter(|_| self == ParameterKind::Text);
-        quoted
-            .filter(|value| self.accepts(value))
-            .or_else(|| self.parse(text))
+        if self == ParameterKind::Text
+            && let Ok(quoted) = Value::parse(text)
+            && self.accepts(&quoted)
+        {
+            return Some(quoted);
+        }
+        self.parse(text)
     }
 }
 

@@ -140,13 +140,15 @@ impl Graph {
         step: Option<&str>,
     ) -> Option<(u32, SectionNo)> {
         let frames = composite.frames_with_key(key);
-        let step = step.filter(|_| frames.len() > 1);
-        let has_step = |body| step.is_some_and(|step| self.section(body).find(step).is_some());
-        frames
-            .iter()
-            .rfind(|(_, body)| has_step(*body))
-            .or(frames.last())
-            .copied()
+        if frames.len() > 1
+            && let Some(step) = step
+        {
+            let has_step = |body| self.section(body).find(step).is_some();
+            if let Some(frame) = frames.iter().rfind(|(_, body)| has_step(*body)) {
+                return Some(*frame);
+            }
+        }
+        frames.last().copied()
     }
 
     /// Whether a run can ever have a step or a frame at `path`.
@@ -244,10 +246,11 @@ impl Graph {
     pub fn composites_around(&self, path: &str) -> Vec<&Composite> {
         let mut components = self.resolve_path(path).unwrap_or_default();
         components.pop();
-        let composite = |it: PathComponent| match self.section(it.section).kind(it.node) {
-            NodeKind::Composite(composite) => Some(self.composite(composite)),
-            _ => None,
-        };
+        let composite =
+            |component: PathComponent| match self.section(component.section).kind(component.node) {
+                NodeKind::Composite(composite) => Some(self.composite(composite)),
+                _ => None,
+            };
         components.into_iter().filter_map(composite).collect()
     }
 
@@ -262,9 +265,12 @@ impl Graph {
             return Vec::new();
         };
 
-        let numbers = components
-            .iter()
-            .flat_map(|it| [self.section(it.section).rank(it.node), it.frame]);
+        let numbers = components.iter().flat_map(|component| {
+            [
+                self.section(component.section).rank(component.node),
+                component.frame,
+            ]
+        });
         let mut position: Vec<u64> = numbers.map(u64::from).collect();
         position.pop();
         position.push(u64::MAX - u64::from(end < path.len()));

@@ -30,7 +30,11 @@ impl Task {
             .replay_mode(reproduction)
             .map(|mode| Replay { results, mode });
         // With the recorded code, a cache hit would prove nothing.
-        let cache = self.cache.clone().filter(|_| reproduction.with_changes);
+        let cache = if reproduction.with_changes {
+            self.cache.clone()
+        } else {
+            None
+        };
         Task {
             replay,
             cache,

@@ -150,7 +150,12 @@ impl PipelineSettings {
 
     /// Whether [`crate::logical_time::bind`] gives this parameter a value.
     pub fn binds(&self, parameter: &str) -> bool {
-        let is_of = |it: &Partitioning| it.parameter_names().iter().any(|name| name == parameter);
+        let is_of = |partitioning: &Partitioning| {
+            partitioning
+                .parameter_names()
+                .iter()
+                .any(|name| name == parameter)
+        };
         self.partition.as_ref().is_some_and(is_of)
             || (self.triggers.schedule.is_some() && parameter == SCHEDULED_TIME_PARAMETER)
     }
@@ -160,7 +165,11 @@ impl PipelineSettings {
         let Some(trigger) = &self.triggers.schedule else {
             return Ok(None);
         };
-        let of_partition = || self.partition.as_ref().map(|it| it.time_zone.clone());
+        let of_partition = || {
+            self.partition
+                .as_ref()
+                .map(|partitioning| partitioning.time_zone.clone())
+        };
         Schedule::new(
             &trigger.cron,
             trigger.time_zone.clone().or_else(of_partition),
@@ -210,21 +219,24 @@ impl PipelineSettings {
             notifier: rule.notifier.clone(),
         };
         (!self.is_empty()).then(|| wire::PipelineSettings {
-            partition: self.partition.clone().map(|it| wire::Partitioning {
-                name: it.name,
-                period: it.period as i32,
-                first: it.first.0,
-                time_zone: it.time_zone,
-            }),
-            schedule: schedule.map(|it| wire::ScheduleTrigger {
-                cron: it.cron,
-                time_zone: it.time_zone,
-                catch_up_micros: it.catch_up.map(|span| span.0),
+            partition: self
+                .partition
+                .clone()
+                .map(|partitioning| wire::Partitioning {
+                    name: partitioning.name,
+                    period: partitioning.period as i32,
+                    first: partitioning.first.0,
+                    time_zone: partitioning.time_zone,
+                }),
+            schedule: schedule.map(|trigger| wire::ScheduleTrigger {
+                cron: trigger.cron,
+                time_zone: trigger.time_zone,
+                catch_up_micros: trigger.catch_up.map(|span| span.0),
             }),
             success,
-            objects: objects.map(|it| wire::ObjectTrigger {
-                url: it.url,
-                poll_interval_micros: it.poll_interval.0,
+            objects: objects.map(|trigger| wire::ObjectTrigger {
+                url: trigger.url,
+                poll_interval_micros: trigger.poll_interval.0,
             }),
             max_runs: self.max_runs,
             deadline_micros: self.deadline.map(|span| span.0),
@@ -242,15 +254,15 @@ impl PipelineSettings {
         let settings = PipelineSettings {
             partition: message.partition.map(partitioning_from_wire).transpose()?,
             triggers: Triggers {
-                schedule: message.schedule.map(|it| ScheduleTrigger {
-                    cron: it.cron,
-                    time_zone: it.time_zone,
-                    catch_up: it.catch_up_micros.map(Span),
+                schedule: message.schedule.map(|trigger| ScheduleTrigger {
+                    cron: trigger.cron,
+                    time_zone: trigger.time_zone,
+                    catch_up: trigger.catch_up_micros.map(Span),
                 }),
                 success: message.success,
-                objects: message.objects.map(|it| ObjectTrigger {
-                    url: it.url,
-                    poll_interval: Span(it.poll_interval_micros),
+                objects: message.objects.map(|trigger| ObjectTrigger {
+                    url: trigger.url,
+                    poll_interval: Span(trigger.poll_interval_micros),
                 }),
             },
             max_runs: message.max_runs,
@@ -266,13 +278,14 @@ impl PipelineSettings {
             success,
             objects,
         } = &settings.triggers;
-        let catch_up = schedule.as_ref().and_then(|it| it.catch_up);
+        let catch_up = schedule.as_ref().and_then(|trigger| trigger.catch_up);
         let spans = [
             settings.deadline,
             catch_up,
-            objects.as_ref().map(|it| it.poll_interval),
+            objects.as_ref().map(|trigger| trigger.poll_interval),
         ];
-        if settings.max_runs == Some(0) || spans.iter().flatten().any(|it| *it > TIME_LIMIT_MAX) {
+        if settings.max_runs == Some(0) || spans.iter().flatten().any(|span| *span > TIME_LIMIT_MAX)
+        {
             return Err(malformed("a setting of the pipeline is out of range"));
         }
 

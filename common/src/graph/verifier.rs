@@ -133,13 +133,14 @@ impl Verifier {
             Pass::Names => Pass::Chains,
             Pass::Chains => {
                 let scratch = std::mem::take(&mut self.scratch);
-                let parent = self.tree.parents[self.section];
+                let parent = match self.tree.parents[self.section] {
+                    Some((_, section, node)) if self.section > 0 => Some((section, node)),
+                    _ => None,
+                };
                 self.derived.push(Derived {
                     incoming: scratch.incoming,
                     ranks: scratch.ranking.ranks,
-                    parent: parent
-                        .filter(|_| self.section > 0)
-                        .map(|(_, parent_section, node)| (parent_section, node)),
+                    parent,
                 });
                 self.section += 1;
                 if self.section < graph.sections.len() {

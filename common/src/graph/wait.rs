@@ -286,7 +286,7 @@ impl PollPolicy {
     pub(super) fn to_wire(self) -> wire::PollPolicy {
         wire::PollPolicy {
             every_micros: self.every.0,
-            timeout_micros: self.timeout.map(|it| it.0),
+            timeout_micros: self.timeout.map(|timeout| timeout.0),
         }
     }
 

@@ -73,7 +73,9 @@ impl ComparedRun {
 
     pub fn push(&mut self, entry: RunLogEntry) {
         match entry {
-            RunLogEntry::Node(node) => _ = self.steps.insert(node.path.clone(), node),
+            RunLogEntry::Node(node) => {
+                self.steps.insert(node.path.clone(), node);
+            }
             RunLogEntry::Frame(_) => {}
             RunLogEntry::Repeated(repeated) => {
                 let nodes = repeated.unfold().flat_map(|(_, nodes)| nodes);
@@ -359,7 +361,9 @@ type Attributes = BTreeMap<String, String>;
 
 /// A value as JSON, in which data is described by its content.
 pub fn describe_value(value: &Value) -> String {
-    let described = data::replace_references(value, |it| Some(Value::text(&describe_content(it))));
+    let described = data::replace_references(value, |reference| {
+        Some(Value::text(&describe_content(reference)))
+    });
     // Different objects can have the same view.
     let described = python_objects::replace_objects(&described, |view, object| {
         let view = Value::from_raw_json(view).unquoted();
@@ -441,7 +445,11 @@ mod tests {
     fn differences(left: &ComparedRun, right: &ComparedRun) -> Vec<String> {
         let describe = |pair: StepPair<'_>| {
             let found = result_differences([left, right], pair, &artifacts::NoListings).unwrap();
-            Vec::from_iter(found.iter().map(|it| format!("{}: {}", pair.0, it.name)))
+            Vec::from_iter(
+                found
+                    .iter()
+                    .map(|difference| format!("{}: {}", pair.0, difference.name)),
+            )
         };
         pair_steps(left, right)
             .into_iter()

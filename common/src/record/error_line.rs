@@ -35,7 +35,7 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
     let lines = || {
         last_lines
             .lines()
-            .filter(|it| !it.trim().is_empty() && !it.starts_with(WARNING))
+            .filter(|line| !line.trim().is_empty() && !line.starts_with(WARNING))
     };
 
     // The rest of a long message, hints and buffered standard output can follow an exception.
@@ -53,10 +53,10 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
 
     let last = lines().next_back();
     let reported = || {
-        lines()
-            .rfind(|line| has_error_label(line))
-            .or(last)
-            .filter(|_| !was_killed)
+        if was_killed {
+            return None;
+        }
+        lines().rfind(|line| has_error_label(line)).or(last)
     };
 
     let own_message = last.filter(|line| line.starts_with(OWN_MESSAGE));

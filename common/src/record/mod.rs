@@ -258,7 +258,7 @@ impl NodeRecord {
         let end = attempt.started_at.plus(attempt.duration);
         // The clock of a worker may be behind that of the client.
         candidates()
-            .rfind(|it| is_running || it.since < end)
+            .rfind(|identity| is_running || identity.since < end)
             .or_else(|| candidates().next())
     }
 
@@ -270,9 +270,10 @@ impl NodeRecord {
     /// The attempt that led to the status. A skipped node has none: a retry skipped it, and its
     /// attempts are those of an earlier generation.
     pub fn deciding_attempt(&self) -> Option<&AttemptRecord> {
-        self.attempts
-            .last()
-            .filter(|_| self.status != NodeStatus::Skipped)
+        if self.status == NodeStatus::Skipped {
+            return None;
+        }
+        self.attempts.last()
     }
 
     /// How the node wrote an output.

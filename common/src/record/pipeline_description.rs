@@ -6,7 +6,8 @@ use super::display;
 use crate::code_identity::PINNED_IMAGE_VARIABLE;
 use crate::graph::{
     CachePolicy, Composite, CompositeMode, EdgeKind, Function, Graph, ItemSource, NodeKind,
-    PYTHON_PATH_VARIABLE, SecretSource, Shell, StepArgument, Task, TaskCommand,
+    PYTHON_PATH_VARIABLE, Return, SecretSource, Section, Shell, StepArgument, Task, TaskCommand,
+    TaskEnvironment,
 };
 use crate::ids::{NodeNo, SectionNo};
 use crate::time::Span;
@@ -36,60 +37,15 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
             .nodes()
             .filter(|node| !section.kind(*node).is_terminal())
             .collect();
-        let mut needs: BTreeMap<NodeNo, Vec<String>> = BTreeMap::new();
-        for node in section.nodes() {
-            for (kind, target) in section.edges(node).iter() {
-                needs
-                    .entry(target)
-                    .or_default()
-                    .push(describe_edge(kind, section.name(node)));
-            }
-        }
 
+        let mut needs = describe_incoming_edges(section);
         for node in &nodes {
             let path = format!("{prefix}{}", section.name(*node));
-            let mut attributes = StepAttributes::new();
-            let mut add = |key: &str, text: String| {
-                if !text.is_empty() {
-                    attributes.insert(key.to_owned(), text);
-                }
-            };
-
-            let mut predecessors = needs.remove(node).unwrap_or_default();
-            predecessors.sort_unstable();
-            add("needs", predecessors.join(", "));
-            describe_condition(graph, number, *node, &mut add);
-            match section.kind(*node) {
-                NodeKind::Task(index) => describe_task(graph.task(index), &mut add),
-                NodeKind::Composite(index) => {
-                    let composite = graph.composite(index);
-                    add("fail_fast", composite.fail_fast.to_string());
-                    describe_mode(&composite.mode, &mut add);
-                    let has_names = !composite.branches().is_empty();
-                    let bodies = composite
-                        .sections()
-                        .into_iter()
-                        .zip(0..)
-                        .map(|(body, frame)| {
-                            let key = composite.frame_key(frame, body);
-                            let is_number = key.bytes().all(|byte| byte.is_ascii_digit());
-                            let key = if is_number && !has_names { "*" } else { &key };
-                            (body, format!("{path}.{key}."))
-                        });
-                    stack.extend(bodies);
-                }
-                NodeKind::Wait(index) => {
-                    let wait = graph.wait(index);
-                    add(KIND_KEY, wait.type_name().to_owned());
-                    for (key, text) in wait.keys() {
-                        add(key, text);
-                    }
-                    add("show", wait.show().join(", "));
-                    add("with", describe_arguments(wait.arguments()));
-                }
-                _ => add(KIND_KEY, "stub".to_owned()),
+            if let NodeKind::Composite(index) = section.kind(*node) {
+                stack.extend(bodies_with_prefixes(graph.composite(index), &path));
             }
-            steps.insert(path, attributes);
+            let predecessors = needs.remove(node).unwrap_or_default();
+            steps.insert(path, describe_step(graph, number, *node, predecessors));
         }
 
         nodes.sort_by_key(|node| section.rank(*node));
@@ -98,11 +54,75 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
             .entry(prefix.trim_end_matches('.').to_owned())
             .or_default();
         parent.insert(ORDER_KEY.to_owned(), names.join(", "));
-        if let Some(limit) = graph.time_limit.filter(|_| number.0 == 0) {
+        if number == SectionNo(0)
+            && let Some(limit) = graph.time_limit
+        {
             parent.insert("timeout".to_owned(), limit.to_exact_text());
         }
     }
     steps
+}
+
+fn describe_incoming_edges(section: &Section) -> BTreeMap<NodeNo, Vec<String>> {
+    let mut edges: BTreeMap<NodeNo, Vec<String>> = BTreeMap::new();
+    for node in section.nodes() {
+        for (kind, target) in section.edges(node).iter() {
+            let text = describe_edge(kind, section.name(node));
+            edges.entry(target).or_default().push(text);
+        }
+    }
+    edges
+}
+
+/// The sections of the composite at `path`, each with the start of the paths of its steps.
+fn bodies_with_prefixes(composite: &Composite, path: &str) -> Vec<(SectionNo, String)> {
+    let has_names = !composite.branches().is_empty();
+    let mut bodies = Vec::new();
+    for (body, frame) in composite.sections().into_iter().zip(0..) {
+        let key = composite.frame_key(frame, body);
+        let is_number = key.bytes().all(|byte| byte.is_ascii_digit());
+        let key = if is_number && !has_names { "*" } else { &key };
+        bodies.push((body, format!("{path}.{key}.")));
+    }
+    bodies
+}
+
+fn describe_step(
+    graph: &Graph,
+    section: SectionNo,
+    node: NodeNo,
+    mut predecessors: Vec<String>,
+) -> StepAttributes {
+    let mut attributes = StepAttributes::new();
+    let mut add = |key: &str, text: String| {
+        if !text.is_empty() {
+            attributes.insert(key.to_owned(), text);
+        }
+    };
+
+    predecessors.sort_unstable();
+    add("needs", predecessors.join(", "));
+    describe_condition(graph, section, node, &mut add);
+
+    match graph.section(section).kind(node) {
+        NodeKind::Task(index) => describe_task(graph.task(index), &mut add),
+        NodeKind::Composite(index) => {
+            let composite = graph.composite(index);
+            add("fail_fast", composite.fail_fast.to_string());
+            describe_mode(&composite.mode, &mut add);
+        }
+        NodeKind::Wait(index) => {
+            let wait = graph.wait(index);
+            add(KIND_KEY, wait.type_name().to_owned());
+            for (key, text) in wait.keys() {
+                add(key, text);
+            }
+            add("show", wait.show().join(", "));
+            add("with", describe_arguments(wait.arguments()));
+        }
+        _ => add(KIND_KEY, "stub".to_owned()),
+    }
+    attributes
 }
 
 /// The keys of a step that are set, other than its command, under their names in a pipeline file.
@@ -119,7 +139,7 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
         section
             .edges(*other)
             .iter()
-            .any(|it| it == (EdgeKind::Needs, node))
+            .any(|edge| edge == (EdgeKind::Needs, node))
     };
 
     let needs = section
@@ -164,7 +184,7 @@ fn task_settings(task: &Task, add: &mut impl FnMut(&str, String)) {
         ..Task::default()
     };
     describe_task(&plain, &mut |key, text| {
-        _ = defaults.insert(key.to_owned(), text)
+        defaults.insert(key.to_owned(), text);
     });
     describe_task(
         task,
@@ -178,7 +198,7 @@ fn task_settings(task: &Task, add: &mut impl FnMut(&str, String)) {
             ("interpreter", _) => add("python", text),
             ("returns", _) => add(
                 key,
-                Vec::from_iter(task.returns.iter().map(|it| &*it.name)).join(", "),
+                Vec::from_iter(task.returns.iter().map(|returned| &*returned.name)).join(", "),
             ),
             // These come from the configuration or the code, and a plugin's options may be private.
             ("command" | "executor" | "get_secret" | "source", _) => {}
@@ -193,13 +213,11 @@ fn task_settings(task: &Task, add: &mut impl FnMut(&str, String)) {
         add("priority", task.placement.priority.to_string());
     }
 
-    let is_exclusive = task.guarantees.exclusive && task.mutex.is_none();
-    let flags = [
-        ("exclusive", is_exclusive),
-        ("reuse", task.resident_function().is_some()),
-    ];
-    for (key, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
-        add(key, "true".to_owned());
+    if task.guarantees.exclusive && task.mutex.is_none() {
+        add("exclusive", "true".to_owned());
+    }
+    if task.resident_function().is_some() {
+        add("reuse", "true".to_owned());
     }
 }
 
@@ -262,7 +280,37 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
         add("with", format!("{{{}}}", describe_arguments(arguments)));
     }
 
-    let environment = &task.environment;
+    describe_environment(&task.environment, add);
+    add("retry", describe_retry_policy(task));
+    add(
+        "timeout",
+        task.time_limit.map(Span::to_exact_text).unwrap_or_default(),
+    );
+    add(
+        "resources",
+        display::format_requirements(task.resources.cpu_millis, &task.placement),
+    );
+    add("idempotent", (!task.guarantees.at_most_once).to_string());
+
+    add("returns", describe_returns(&task.returns));
+    add("catalog get", task.catalog.get.join(", "));
+    add("catalog put", task.catalog.put.join(", "));
+    add("secrets", task.secrets.names.join(", "));
+    add("get_secret", task.secrets.on_demand.join(", "));
+    if task.secrets.exposed().next().is_some() && task.secrets.source != SecretSource::default() {
+        add("source of secrets", format!("{:?}", task.secrets.source));
+    }
+
+    add(
+        "cache",
+        task.cache
+            .as_ref()
+            .map_or_else(|| "false".to_owned(), describe_cache),
+    );
+    add("trace", task.trace.to_string());
+}
+
+fn describe_environment(environment: &TaskEnvironment, add: &mut impl FnMut(&str, String)) {
     add("image", environment.container.clone().unwrap_or_default());
     add(
         "executor",
@@ -288,54 +336,27 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
             .collect();
         add("python", all.join(", "));
     }
+}
 
-    let codes: Vec<String> = task.retry_on.iter().map(u8::to_string).collect();
-    let codes = if codes.is_empty() {
-        codes
-    } else {
-        vec![format!("on {}", codes.join(", "))]
-    };
-
-    let delay = task
-        .backoff
-        .map(|backoff| format!("after {}", Span::to_exact_text(backoff.initial)));
-    let attempts = display::format_count(task.max_attempts.into(), "attempt");
-    let retry: Vec<String> = [attempts].into_iter().chain(codes).chain(delay).collect();
-    add("retry", retry.join(", "));
-    add(
-        "timeout",
-        task.time_limit.map(Span::to_exact_text).unwrap_or_default(),
-    );
-    add(
-        "resources",
-        display::format_requirements(task.resources.cpu_millis, &task.placement),
-    );
-    add("idempotent", (!task.guarantees.at_most_once).to_string());
-    let returns = task.returns.iter().map(|value| {
-        format!(
-            "{} ({}, {:?})",
-            value.name,
-            value.kind.as_str(),
-            value.declared_type
-        )
-        .to_lowercase()
-    });
-    add("returns", returns.collect::<Vec<_>>().join(", "));
-    add("catalog get", task.catalog.get.join(", "));
-    add("catalog put", task.catalog.put.join(", "));
-    add("secrets", task.secrets.names.join(", "));
-    add("get_secret", task.secrets.on_demand.join(", "));
-    if task.secrets.exposed().next().is_some() && task.secrets.source != SecretSource::default() {
-        add("source of secrets", format!("{:?}", task.secrets.source));
+fn describe_retry_policy(task: &Task) -> String {
+    let mut parts = vec![display::format_count(task.max_attempts.into(), "attempt")];
+    if !task.retry_on.is_empty() {
+        let codes: Vec<String> = task.retry_on.iter().map(u8::to_string).collect();
+        parts.push(format!("on {}", codes.join(", ")));
     }
+    if let Some(backoff) = task.backoff {
+        parts.push(format!("after {}", backoff.initial.to_exact_text()));
+    }
+    parts.join(", ")
+}
 
-    add(
-        "cache",
-        task.cache
-            .as_ref()
-            .map_or_else(|| "false".to_owned(), describe_cache),
-    );
-    add("trace", task.trace.to_string());
+fn describe_returns(returns: &[Return]) -> String {
+    let describe_return = |value: &Return| {
+        let kind = value.kind.as_str();
+        format!("{} ({kind}, {:?})", value.name, value.declared_type).to_lowercase()
+    };
+    let texts: Vec<String> = returns.iter().map(describe_return).collect();
+    texts.join(", ")
 }
 
 fn describe_cache(cache: &CachePolicy) -> String {
@@ -409,7 +430,7 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
                 ItemSource::Matrix(dimensions) => {
                     let keys = dimensions
                         .iter()
-                        .map(|it| format!("{}: {}", it.key, it.values));
+                        .map(|dimension| format!("{}: {}", dimension.key, dimension.values));
                     add("matrix", keys.collect::<Vec<_>>().join(", "));
                 }
             }
@@ -424,7 +445,7 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
                 ),
             ];
             for (key, value) in options {
-                for value in value {
+                if let Some(value) = value {
                     add(key, value);
                 }
             }

@@ -17,8 +17,8 @@ pub struct TransferredSteps {
 impl TransferredSteps {
     /// Drops the locations of output. At the receiver, they would name the output of other runs.
     pub fn new(generation: u32, mut steps: Vec<NodeRecord>) -> TransferredSteps {
-        for it in steps.iter_mut().flat_map(|step| &mut step.attempts) {
-            it.log = None;
+        for attempt in steps.iter_mut().flat_map(|step| &mut step.attempts) {
+            attempt.log = None;
         }
         TransferredSteps { generation, steps }
     }

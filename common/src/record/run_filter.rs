@@ -74,7 +74,7 @@ impl ListRunsQuery {
     /// Whether a run with this status can match.
     pub fn admits(&self, status: RunStatus) -> bool {
         (self.statuses.is_empty() || self.statuses.contains(&status))
-            && (self.states.is_empty() || self.states.iter().any(|it| it.status() == status))
+            && (self.states.is_empty() || self.states.iter().any(|state| state.status() == status))
     }
 
     pub fn admits_ended_runs(&self) -> bool {

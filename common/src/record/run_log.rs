@@ -63,9 +63,13 @@ impl RunSummary {
             },
             ended_at: record.ended_at,
             counts: record.counts,
-            partition: partition.map(|it| it.key.clone()).unwrap_or_default(),
-            version: deployment.map_or(0, |it| it.version),
-            trigger: deployment.map(|it| it.trigger()).unwrap_or_default(),
+            partition: partition
+                .map(|partition| partition.key.clone())
+                .unwrap_or_default(),
+            version: deployment.map_or(0, |deployment| deployment.version),
+            trigger: deployment
+                .map(|deployment| deployment.trigger())
+                .unwrap_or_default(),
         }
     }
 }

@@ -177,7 +177,9 @@ impl<'a> TimelineBuilder<'a> {
         let mut levels = vec![Level::new(graph, SectionNo(0), "")];
         let mut composite = None;
         let mut offset = 0;
-        while let Some(level) = levels.last_mut().filter(|_| offset < path.len()) {
+        while offset < path.len()
+            && let Some(level) = levels.last_mut()
+        {
             let (name, rest) = path[offset..]
                 .split_once('.')
                 .unwrap_or((&path[offset..], ""));
@@ -198,7 +200,7 @@ impl<'a> TimelineBuilder<'a> {
             offset += name.len() + 1 + key.len();
             level.iteration = graph.composite(number).is_loop().then_some(&path[..offset]);
             levels.push(Level::new(graph, body, &path[..offset]));
-            offset = offset + 1;
+            offset += 1;
             composite = None;
         }
 
@@ -363,7 +365,11 @@ impl<'a> TimelineBuilder<'a> {
             // The iterations of a loop follow each other; all other frames could start at once.
             for row in &mut self.rows {
                 row.ready_at = Some(start);
-                start = row.ended_at.filter(|_| self.is_loop).unwrap_or(start);
+                if self.is_loop
+                    && let Some(ended_at) = row.ended_at
+                {
+                    start = ended_at;
+                }
             }
         }
 
@@ -437,10 +443,10 @@ impl<'a> Level<'a> {
 
     /// The end of a step that has waited without a process.
     fn decided_at(&self, node: NodeNo, ready: WallTime) -> Option<WallTime> {
-        let is_wait = matches!(self.section.kind(node), NodeKind::Wait(_));
-        self.ends[node.0 as usize]
-            .filter(|_| is_wait)
-            .map(|end| end.max(ready))
+        match self.section.kind(node) {
+            NodeKind::Wait(_) => self.ends[node.0 as usize].map(|end| end.max(ready)),
+            _ => None,
+        }
     }
 
     /// Records the end of a node, or of a step inside it.
@@ -568,8 +574,10 @@ fn start_time(node: &NodeRecord, generation_start: WallTime) -> Option<WallTime>
         .attempts
         .iter()
         .find(|attempt| attempt.started_at >= generation_start);
-    let has_result = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
-    let reused = node.attempts.first().filter(|_| has_result);
+    let reused = match node.status {
+        NodeStatus::Succeeded | NodeStatus::Failed => node.attempts.first(),
+        _ => None,
+    };
     current.or(reused).map(|first| first.started_at)
 }
 

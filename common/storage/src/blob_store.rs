@@ -202,7 +202,7 @@ impl BlobStore {
             fs::read_dir(&self.root).map_err(|error| Error::storage("read", &self.root, &error))?;
         Ok(entries
             .flatten()
-            .filter_map(|it| Digest::from_hex(it.file_name().to_str()?))
+            .filter_map(|entry| Digest::from_hex(entry.file_name().to_str()?))
             .collect())
     }
 
@@ -221,7 +221,9 @@ impl BlobStore {
             let entry = entry.map_err(to_error)?;
             let blob = entry.file_name().to_str().and_then(Digest::from_hex);
             let at = entry.metadata().and_then(|metadata| metadata.modified());
-            blobs.extend(blob.filter(|_| at.is_ok_and(|at| at < time)));
+            if at.is_ok_and(|at| at < time) {
+                blobs.extend(blob);
+            }
         }
         Ok(blobs)
     }
@@ -375,7 +377,7 @@ impl BlobStore {
 
     /// Changes the limit of a cache, and evicts what exceeds it.
     pub fn resize(&self, bytes_max: u64) -> Result<(), Error> {
-        for cache in self.cache.iter() {
+        if let Some(cache) = &self.cache {
             cache.bytes_max.store(bytes_max, Ordering::Relaxed);
         }
         self.evict_except(
@@ -660,12 +662,14 @@ impl BlobWriter<'_> {
 
             // Others can write to a reused file.
             let is_verified = !is_reused
-                || fs::metadata(&staged).is_ok_and(|it| self.store.is_verified(*blob, &it));
+                || fs::metadata(&staged)
+                    .is_ok_and(|metadata| self.store.is_verified(*blob, &metadata));
             let moved = File::open(&staged).and_then(|file| {
                 let found = Stamp::of(&file.metadata()?);
                 let adopted = self.adopted.get(&found.inode);
-                if adopted.is_some_and(|it| (it.size, it.modified) != (found.size, found.modified))
-                {
+                if adopted.is_some_and(|stamp| {
+                    (stamp.size, stamp.modified) != (found.size, found.modified)
+                }) {
                     return Err(io::Error::other(
                         "the file changed while it was being stored",
                     ));

@@ -123,7 +123,7 @@ impl<'a> References<'a> {
     pub fn take_hash_only(&mut self) -> HashSet<Digest> {
         self.hash_only
             .as_mut()
-            .map(|it| std::mem::take(&mut it.files))
+            .map(|hash_only| std::mem::take(&mut hash_only.files))
             .unwrap_or_default()
     }
 
@@ -205,7 +205,7 @@ impl<'a> References<'a> {
                 hash_only.add_inputs(&trace.inputs);
                 if trace
                     .shared_inputs
-                    .is_some_and(|it| hash_only.followed_inputs.insert(it))
+                    .is_some_and(|inputs| hash_only.followed_inputs.insert(inputs))
                 {
                     let shared = trace.load_shared_inputs(self.source);
                     ignore_unreachable(shared.map(|shared| hash_only.add_inputs(&shared.0)))?;
@@ -213,14 +213,19 @@ impl<'a> References<'a> {
             }
 
             let log = trace.result.and_then(|result| result.log);
-            for it in trace.shared_inputs.into_iter().chain(log) {
-                (self.visit)(BlobUse::Whole(it));
+            for part in trace.shared_inputs.into_iter().chain(log) {
+                (self.visit)(BlobUse::Whole(part));
             }
-            trace
-                .written_files
-                .into_iter()
-                .chain(trace.input_files.filter(|_| self.follows_input_files))
-                .try_for_each(|it| self.tree(it))
+
+            if let Some(written_files) = trace.written_files {
+                self.tree(written_files)?;
+            }
+            if self.follows_input_files
+                && let Some(input_files) = trace.input_files
+            {
+                self.tree(input_files)?;
+            }
+            Ok(())
         }))
     }
 
@@ -236,7 +241,9 @@ impl<'a> References<'a> {
     }
 
     fn file(&mut self, content: &FileContent) {
-        BlobUse::of(content).into_iter().for_each(&mut *self.visit);
+        if let Some(used) = BlobUse::of(content) {
+            (self.visit)(used);
+        }
     }
 
     /// A large value can hold further references, also to large values.
@@ -398,7 +405,7 @@ impl BlobUses {
     ) -> Result<Vec<(Digest, Vec<Digest>)>, Error> {
         let selected = || self.packs.iter().filter(|(pack, _)| is_selected(pack.blob));
         let ends = |members: &BTreeSet<PackMember>| {
-            [members.first(), members.last()].map(|member| member.map(|it| it.hash))
+            [members.first(), members.last()].map(|member| member.map(|member| member.hash))
         };
         let probes = selected().flat_map(|(_, members)| ends(members)).flatten();
         let probes: Vec<Digest> = probes.collect();
@@ -412,9 +419,14 @@ impl BlobUses {
                 ends(members)
                     .iter()
                     .flatten()
-                    .any(|it| !missing.contains(it))
+                    .any(|hash| !missing.contains(hash))
             })
-            .map(|(pack, members)| (pack.blob, members.iter().map(|it| it.hash).collect()));
+            .map(|(pack, members)| {
+                (
+                    pack.blob,
+                    members.iter().map(|member| member.hash).collect(),
+                )
+            });
         Ok(unpacked.collect())
     }
 

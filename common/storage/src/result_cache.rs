@@ -155,7 +155,7 @@ impl ResultCache {
         let listed = listed.map_err(|error| Error::storage("read", &self.directory, &error))?;
         let keys = listed
             .flatten()
-            .filter_map(|it| Digest::from_hex(it.file_name().to_str()?));
+            .filter_map(|entry| Digest::from_hex(entry.file_name().to_str()?));
         let entries = keys
             .map(|key| Ok((key, self.read(key)?)))
             .collect::<Result<_, Error>>()?;

@@ -352,7 +352,11 @@ impl SharedStore {
         while let Some(object) = objects.next().await {
             let object = object.map_err(|error| self.error("listing", &error))?;
             let blob = object.location.filename().and_then(Digest::from_hex);
-            blobs.extend(blob.filter(|_| SystemTime::from(object.last_modified) < time));
+            if let Some(blob) = blob
+                && SystemTime::from(object.last_modified) < time
+            {
+                blobs.push(blob);
+            }
         }
         Ok(blobs)
     }
@@ -632,7 +636,8 @@ impl SharedStore {
         let mut names = Vec::new();
         while let Some(file) = listing.next().await {
             let file = file.map_err(|error| self.error("reading", &error))?;
-            let (file, size) = (file.location, file.size);
+            let size = file.size;
+            let file = file.location;
             // Servers that imitate Azure ignore the offset.
             if offset.as_ref().is_some_and(|offset| file <= *offset) {
                 continue;
@@ -702,7 +707,7 @@ impl SharedStore {
         };
 
         for_each_concurrent(MAX_CONCURRENCY, &keys, read, |(key, bytes)| {
-            for bytes in bytes {
+            if let Some(bytes) = bytes {
                 visit(key, bytes);
             }
             Ok(())

@@ -61,7 +61,9 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
         .with_help("timedatectl set-ntp true    then run the command again");
     }
 
-    if let Some(provider) = provider.filter(|_| mentions(error, &EXPIRED)) {
+    if let Some(provider) = provider
+        && mentions(error, &EXPIRED)
+    {
         return error_with(
             Code::Forbidden,
             format!("this host's credentials for {url} have expired"),

@@ -271,7 +271,7 @@ fn run_id_from_environment() -> Result<Option<RunId>, Error> {
     let is_outer = |name: &String| std::env::var("DAGMAR_RUN").is_ok_and(|outer| outer == *name);
     let name = std::env::var("RUNNABLE_RUN_ID")
         .ok()
-        .filter(|it| !it.is_empty() && !is_outer(it));
+        .filter(|name| !name.is_empty() && !is_outer(name));
     name.as_deref().map(check_run_id).transpose()
 }
 

@@ -36,7 +36,7 @@ impl DeclaredOutputs {
             .filter_map(|text| PathPattern::new(text).ok());
         DeclaredOutputs(
             patterns
-                .filter(|it| !it.matches(&context.pipeline_file))
+                .filter(|pattern| !pattern.matches(&context.pipeline_file))
                 .collect(),
         )
     }
@@ -113,7 +113,7 @@ impl Baseline {
         let is_same = || {
             regular_file::open(&path)
                 .and_then(hash)
-                .is_ok_and(|it| it == content.hash)
+                .is_ok_and(|current| current == content.hash)
         };
 
         changed_at > self.taken_at.0

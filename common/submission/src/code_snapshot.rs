@@ -59,8 +59,8 @@ impl<'a> Exclusions<'a> {
             .parameters
             .iter()
             .filter(|parameter| parameter.kind.is_data());
-        let defaults =
-            defaults.filter_map(|it| data_path(project, &it.default.as_ref()?.as_text()?));
+        let defaults = defaults
+            .filter_map(|parameter| data_path(project, &parameter.default.as_ref()?.as_text()?));
         let data = defaults.chain(context.data_paths.values().cloned());
         let data = data.map(|path| project.root().join(path)).collect();
         Exclusions {
@@ -78,7 +78,7 @@ impl<'a> Exclusions<'a> {
     pub fn is_private(&self, path: &Path) -> bool {
         let is_run = |name| self.project.state().join("runs").join(name).is_dir();
         self.secrets.iter().any(|secrets| path.starts_with(secrets))
-            || path.extension().is_some_and(|it| it == "tar")
+            || path.extension().is_some_and(|extension| extension == "tar")
                 && path.file_stem().is_some_and(is_run)
     }
 
@@ -269,12 +269,13 @@ pub fn upload(
     notices: &Notices,
 ) -> Result<(Digest, Tree), Error> {
     let mut snapshot = CodeSnapshot::list(project, graph, context)?;
-    snapshot
-        .exclusion_notice()
-        .inspect(|line| notices.info(line));
-    snapshot
-        .credentials_warning()
-        .inspect(|line| notices.warn(line));
+    if let Some(line) = &snapshot.exclusion_notice() {
+        notices.info(line);
+    }
+    if let Some(line) = &snapshot.credentials_warning() {
+        notices.warn(line);
+    }
+
     let upload = |snapshot: &CodeSnapshot| {
         let mut stored = (Digest::default(), Tree::default());
         service.upload(&|_| {}, &mut |sink| {
@@ -429,7 +430,7 @@ impl Listing<'_> {
                 // Git lists the content of a directory that ignores itself.
                 let parent = path
                     .parent()
-                    .filter(|it| *it != directory && is_ignored_dir(it));
+                    .filter(|parent| *parent != directory && is_ignored_dir(parent));
                 self.exclude(parent.unwrap_or(&path));
             } else if entry.status().contains(Status::WT_NEW) && self.exclusions.is_private(&path) {
                 self.exclude(&path);
@@ -491,11 +492,11 @@ impl Listing<'_> {
     /// The path relative to the project. None for the state directory, `.git` and data.
     fn inside(&self, path: &Path) -> Option<PathBuf> {
         let is_ours = path.starts_with(self.project.state()) || path.ends_with(".git");
-        let inside = path
-            .strip_prefix(self.project.root())
-            .ok()
-            .filter(|_| !is_ours && !self.exclusions.is_data(path));
-        inside.map(Path::to_owned)
+        let inside = path.strip_prefix(self.project.root()).ok()?;
+        if is_ours || self.exclusions.is_data(path) {
+            return None;
+        }
+        Some(inside.to_owned())
     }
 }
 

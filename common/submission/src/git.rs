@@ -28,7 +28,9 @@ impl CodeLookup {
         let (sender, found) = channel();
         let own_dir = dir.to_owned();
         // Sending fails if nobody has waited for the result.
-        let look_up = move || _ = sender.send(read_identity(&own_dir, true));
+        let look_up = move || {
+            let _ = sender.send(read_identity(&own_dir, true));
+        };
         // If no thread can be started, the sender is dropped, which `finish` takes for a timeout.
         let _ = std::thread::Builder::new()
             .name("code-identity".to_owned())
@@ -81,7 +83,7 @@ impl Checkout {
         });
         let global = repository
             .config()
-            .and_then(|it| it.get_path("core.excludesFile"))
+            .and_then(|config| config.get_path("core.excludesFile"))
             .ok();
         let global = global.or_else(ignore::gitignore::gitconfig_excludes_path);
         let excludes = global
@@ -131,11 +133,14 @@ pub(crate) fn check_tracked(
 
     // An ancestor is tracked if it is a submodule.
     let is_tracked = |path: &Path| {
-        checkout.is_some_and(|it| path.ancestors().any(|above| it.tracked.contains(above)))
+        checkout.is_some_and(|checkout| {
+            path.ancestors()
+                .any(|above| checkout.tracked.contains(above))
+        })
     };
     let paths = snapshot.entries().iter().map(|entry| &*entry.path);
     let untracked: Vec<&Path> = paths
-        .filter(|it| !is_tracked(it) && !outputs.contains(it))
+        .filter(|path| !is_tracked(path) && !outputs.contains(path))
         .collect();
     if let Some(names) = list_paths(untracked) {
         identity.add_doubt(&format!("untracked files: {names}"));
@@ -232,7 +237,8 @@ fn read_identity(dir: &Path, with_changes: bool) -> CodeIdentity {
     };
 
     let (is_clean, message) = match (error, changes) {
-        (Some(error), _) | (None, Err(error)) => (false, error),
+        (Some(error), _) => (false, error),
+        (None, Err(error)) => (false, error.message().to_owned()),
         (None, Ok(changes)) => (changes.is_empty(), describe_changes(&changes)),
     };
     CodeIdentity {
@@ -246,11 +252,10 @@ fn read_identity(dir: &Path, with_changes: bool) -> CodeIdentity {
 }
 
 /// Lists tracked files that differ from the commit.
-fn changes(repository: &Repository) -> Result<Vec<String>, String> {
+fn changes(repository: &Repository) -> Result<Vec<String>, git2::Error> {
     let mut options = StatusOptions::new();
     options.include_untracked(false).include_ignored(false);
-    let statuses = repository.statuses(Some(&mut options));
-    let statuses = statuses.map_err(|error| error.message().to_owned())?;
+    let statuses = repository.statuses(Some(&mut options))?;
     let changed = statuses
         .iter()
         .filter(|entry| entry.status() != Status::CURRENT);

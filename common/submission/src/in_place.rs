@@ -31,9 +31,13 @@ pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
             _ => continue,
         };
 
-        let Some(name) = name.filter(|_| *limit != Some(1)) else {
+        let Some(name) = name else {
             continue;
         };
+        if *limit == Some(1) {
+            continue;
+        }
+
         *limit = Some(1);
         lines.push(format!(
             "the {unit} of `{step}` run one at a time, because they all write `{name}` in this \
@@ -68,7 +72,7 @@ fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
             let mut seen = BTreeSet::new();
             let mut names = branches
                 .iter()
-                .flat_map(|it| written_files(graph, it.body, &constants));
+                .flat_map(|branch| written_files(graph, branch.body, &constants));
             names.find(|name| !seen.insert(name.clone()))
         }
         _ => None,
@@ -85,7 +89,7 @@ fn written_files(
     let section = graph.section(section);
     let has_several = section
         .nodes()
-        .filter(|it| !section.kind(*it).is_terminal())
+        .filter(|node| !section.kind(*node).is_terminal())
         .count()
         > 1;
     let files = section.nodes().flat_map(|node| match section.kind(node) {
@@ -93,11 +97,8 @@ fn written_files(
             let task = graph.task(task);
             let catalog = &task.catalog;
             // An undeclared file is stored by a step's code, possibly in the same item.
-            let inputs = catalog
-                .get
-                .iter()
-                .filter(|_| has_several)
-                .chain(&catalog.requested);
+            let fetched: &[String] = if has_several { &catalog.get } else { &[] };
+            let inputs = fetched.iter().chain(&catalog.requested);
             let written = catalog
                 .put
                 .iter()
@@ -136,7 +137,8 @@ fn constant_name(task: &Task, name: &str, constants: &BTreeSet<&str>) -> Option<
     let is_constant = |name| task.argument(name).is_none() && constants.contains(name);
     let is_one_file = is_literal(&Template(name).filled_with("x"));
     let mut placeholders = Template(name).placeholders();
-    (is_one_file && placeholders.all(|it| is_constant(it.name()))).then(|| name.to_owned())
+    (is_one_file && placeholders.all(|placeholder| is_constant(placeholder.name())))
+        .then(|| name.to_owned())
 }
 
 /// Whether a step names this file in its `put`, or something in this directory.
@@ -144,7 +146,7 @@ fn is_declared(graph: &Graph, name: &str) -> bool {
     let mut patterns = graph.tasks.iter().flat_map(|task| &task.catalog.put);
     patterns.any(|put| {
         let pattern = PathPattern::new(&Template(put).filled_with("*"));
-        Path::new(put).starts_with(name) || pattern.is_ok_and(|it| it.matches(name))
+        Path::new(put).starts_with(name) || pattern.is_ok_and(|pattern| pattern.matches(name))
     })
 }
 

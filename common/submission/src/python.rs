@@ -81,21 +81,22 @@ impl PythonLoader {
             source.rejects_undeclared = true;
         }
 
-        let signature = reply["signature"]
-            .as_object()
-            .into_iter()
-            .flatten()
-            .map(|(name, it)| {
-                let annotation = text(&it["annotation"]);
-                let default = text(&it["default"]);
-                (
-                    name.clone(),
-                    PythonParameter {
-                        annotation,
-                        default,
-                    },
-                )
-            });
+        let signature =
+            reply["signature"]
+                .as_object()
+                .into_iter()
+                .flatten()
+                .map(|(name, parameter)| {
+                    let annotation = text(&parameter["annotation"]);
+                    let default = text(&parameter["default"]);
+                    (
+                        name.clone(),
+                        PythonParameter {
+                            annotation,
+                            default,
+                        },
+                    )
+                });
         Ok(signature.collect())
     }
 
@@ -149,10 +150,10 @@ impl PythonLoader {
 }
 
 fn request(source: &PipelineSource, pipeline: &PythonPipeline) -> Json {
-    let given = source.given_values().into_iter().map(|(name, it)| {
+    let given = source.given_values().into_iter().map(|(name, given)| {
         (
             name,
-            json!({ "json": it.inferred.raw_json(), "text": it.text, "origin": it.origin }),
+            json!({ "json": given.inferred.raw_json(), "text": given.text, "origin": given.origin }),
         )
     });
     let pickled = source

@@ -22,7 +22,11 @@ impl SubmissionBuilder<'_> {
     ) -> Result<Submission, RetryRequestError> {
         let context = &record.context;
         let builder = self.clone().with_options(RunOptions {
-            jobs: context.jobs.filter(|_| self.service.shares_working_tree()),
+            jobs: if self.service.shares_working_tree() {
+                context.jobs
+            } else {
+                None
+            },
             is_isolated: context.code_snapshot.is_some(),
             ..RunOptions::default()
         })?;

@@ -7,6 +7,7 @@ use dagmar_api::{RetryRequest, RetrySource, new_request_id};
 use dagmar_common::context::RunDeployment;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode_result;
+use dagmar_common::ids::RunId;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{RunRecord, RunStatus, Submission};
 use dagmar_compiler::Diagnostics;
@@ -26,6 +27,12 @@ pub struct RetryOptions {
     /// The pipeline to continue with; by default the run's own file.
     pub file: Option<PipelineFile>,
     pub overrides: Overrides,
+}
+
+impl RetryOptions {
+    fn has_overrides(&self) -> bool {
+        self.file.is_some() || self.overrides != Overrides::default()
+    }
 }
 
 #[derive(Debug)]
@@ -65,130 +72,172 @@ impl SubmissionBuilder<'_> {
     fn retry_source(
         &self,
         record: &RunRecord,
-        mut recorded: Submission,
+        recorded: Submission,
         options: &RetryOptions,
     ) -> Result<RetrySource, RetryRequestError> {
-        let run = &record.run_id;
-        let context = &record.context;
-        let has_overrides = options.file.is_some() || options.overrides != Overrides::default();
-        if options.use_latest && has_overrides {
-            return Err(Error::new(
-                Code::Usage,
-                "--latest uses the parameters of the deployment",
-            )
-            .with_help("dagmar deploy FILE -p NAME=VALUE    changes them")
-            .into());
-        }
-
         if options.use_latest {
+            if options.has_overrides() {
+                let message = "--latest uses the parameters of the deployment";
+                return Err(Error::new(Code::Usage, message)
+                    .with_help("dagmar deploy FILE -p NAME=VALUE    changes them")
+                    .into());
+            }
             return Ok(RetrySource::Latest(None));
         }
+
         let names_steps = options.selection.named().is_some();
-        if record.status == RunStatus::Running && names_steps && !has_overrides {
+        if record.status == RunStatus::Running && names_steps && !options.has_overrides() {
             return Ok(RetrySource::Recorded);
         }
         if options.use_original {
             return Ok(RetrySource::Original);
         }
-
-        let use_recorded = |reason: String, help: String| {
-            let message = format!("{reason}, so it is retried with its recorded pipeline and code");
-            if has_overrides {
-                return Err(Error::new(Code::Usage, message).with_help(help).into());
-            }
-            self.notices.info(message);
-            Ok(RetrySource::Original)
-        };
-
-        if let Some(RunDeployment {
-            pipeline, version, ..
-        }) = &context.deployment
-        {
-            if has_overrides {
-                let message =
-                    format!("a retry of {run} keeps its deployed code and its parameters");
-                return Err(Error::new(Code::Usage, message)
-                    .with_help(format!(
-                        "dagmar run --from {run} -p NAME=VALUE    starts a new run"
-                    ))
-                    .with_help(format!(
-                        "dagmar retry {run} --latest    uses the current deployment"
-                    ))
-                    .into());
-            }
-
-            self.notices.info(format!(
-                "{run} keeps version {version} of {pipeline}; --latest takes the current one"
-            ));
-            return Ok(RetrySource::Original);
+        if let Some(deployment) = &record.context.deployment {
+            return self.source_of_deployed_run(&record.run_id, deployment, options);
         }
 
-        let root = self.project.root();
-        let help = format!("dagmar retry {run} FILE    retries with that pipeline");
         let origin = self.origin(record)?;
+        match &origin {
+            Origin::Own(own) => self.source_of_own_run(record, &origin, *own, recorded, options),
+            Origin::Foreign(reason) => {
+                self.source_of_foreign_run(record, &origin, reason, &recorded, options)
+            }
+        }
+    }
+
+    fn source_of_deployed_run(
+        &self,
+        run: &RunId,
+        deployment: &RunDeployment,
+        options: &RetryOptions,
+    ) -> Result<RetrySource, RetryRequestError> {
+        if options.has_overrides() {
+            let message = format!("a retry of {run} keeps its deployed code and its parameters");
+            return Err(Error::new(Code::Usage, message)
+                .with_help(format!(
+                    "dagmar run --from {run} -p NAME=VALUE    starts a new run"
+                ))
+                .with_help(format!(
+                    "dagmar retry {run} --latest    uses the current deployment"
+                ))
+                .into());
+        }
+
+        let RunDeployment {
+            pipeline, version, ..
+        } = deployment;
+        self.notices.info(format!(
+            "{run} keeps version {version} of {pipeline}; --latest takes the current one"
+        ));
+        Ok(RetrySource::Original)
+    }
+
+    fn source_of_foreign_run(
+        &self,
+        record: &RunRecord,
+        origin: &Origin<'_>,
+        reason: &Foreign,
+        recorded: &Submission,
+        options: &RetryOptions,
+    ) -> Result<RetrySource, RetryRequestError> {
+        let run = &record.run_id;
+        let root = self.project.root();
 
         // Another user's retry must not take a run away from its owner's project.
-        let default_file = match origin {
-            Origin::Foreign(Foreign::Shared) if context.project == git::project_name(root) => {
-                PipelineFile::of_run(root, record, &origin)
+        let default_file = match reason {
+            Foreign::OtherUser(_) => {
+                let help = format!("dagmar run FILE --use-cached {run}    starts your own run");
+                return self.fall_back_to_original(&format!("{run} {reason}"), &help, options);
+            }
+            Foreign::Shared if record.context.project == git::project_name(root) => {
+                PipelineFile::of_run(root, record, origin)
             }
             _ => None,
         };
+        if let Some(file) = options.file.clone().or(default_file) {
+            return self.recompile(record, origin, recorded, file, options);
+        }
 
-        let own = match (&origin, options.file.clone().or(default_file)) {
-            (Origin::Own(own), _) => *own,
-            (Origin::Foreign(reason @ Foreign::OtherUser(_)), _) => {
-                let help = format!("dagmar run FILE --use-cached {run}    starts your own run");
-                return use_recorded(format!("{run} {reason}"), help);
-            }
-            (Origin::Foreign(_), Some(file)) => {
-                return self.recompile(record, &origin, &recorded, file, options);
-            }
-            (Origin::Foreign(reason), None) => {
-                let source = use_recorded(format!("{run} {reason}"), help.clone())?;
-                self.notices.info(format!("  {help}"));
-                return Ok(source);
-            }
-        };
+        let help = name_a_file_help(run);
+        let source = self.fall_back_to_original(&format!("{run} {reason}"), &help, options)?;
+        self.notices.info(format!("  {help}"));
+        Ok(source)
+    }
+
+    fn source_of_own_run(
+        &self,
+        record: &RunRecord,
+        origin: &Origin<'_>,
+        own: OwnRecord<'_>,
+        recorded: Submission,
+        options: &RetryOptions,
+    ) -> Result<RetrySource, RetryRequestError> {
+        let run = &record.run_id;
+        let root = self.project.root();
+        let help = name_a_file_help(run);
 
         let file = match (&options.file, PipelineFile::of_own_run(root, own)) {
             (Some(file), _) => file.clone(),
             (None, _) if !is_in_project(root, own) => {
-                return use_recorded(format!("{run} is from another project"), help);
+                let reason = format!("{run} is from another project");
+                return self.fall_back_to_original(&reason, &help, options);
             }
             (None, Some(file)) => file,
-            (None, None) if has_overrides => {
+            (None, None) if options.has_overrides() => {
                 let message = format!("{run} has no pipeline file to recompile");
                 return Err(Error::new(Code::Usage, message).with_help(help).into());
             }
-            (None, None) => {
-                if context.pipeline_digest.is_some() {
-                    let file = &context.pipeline_file;
-                    self.notices.info(format!(
-                        "{file} no longer exists; {run} continues with the submitted version"
-                    ));
-                } else if matches!(decode_result(&recorded.graph), Ok(Some(_))) {
-                    // A program built the pipeline, and may have changed it since.
-                    self.notices.info(format!(
-                        "{run} has no pipeline file, so it is retried with its recorded pipeline \
-                         and notebook cells; to use the current ones, retry a run from \
-                         `dg.runs(PIPELINE)` in Python"
-                    ));
-                }
-
-                if context.code_snapshot.is_some() {
-                    self.add_snapshot(&mut recorded)?;
-                } else {
-                    self.add_in_place_snapshot(&mut recorded)?;
-                }
-                return Ok(RetrySource::Current(Box::new(recorded)));
-            }
+            (None, None) => return self.recorded_pipeline_with_current_code(record, recorded),
         };
 
         if let Some(changed) = pipeline_files::changed_file(root, own) {
             self.notices.info(changed);
         }
-        self.recompile(record, &origin, &recorded, file, options)
+        self.recompile(record, origin, &recorded, file, options)
+    }
+
+    /// Fails if the user has asked for changes, which the recorded pipeline would ignore.
+    fn fall_back_to_original(
+        &self,
+        reason: &str,
+        help: &str,
+        options: &RetryOptions,
+    ) -> Result<RetrySource, RetryRequestError> {
+        let message = format!("{reason}, so it is retried with its recorded pipeline and code");
+        if options.has_overrides() {
+            return Err(Error::new(Code::Usage, message).with_help(help).into());
+        }
+        self.notices.info(message);
+        Ok(RetrySource::Original)
+    }
+
+    fn recorded_pipeline_with_current_code(
+        &self,
+        record: &RunRecord,
+        mut recorded: Submission,
+    ) -> Result<RetrySource, RetryRequestError> {
+        let run = &record.run_id;
+        let context = &record.context;
+        if context.pipeline_digest.is_some() {
+            let file = &context.pipeline_file;
+            self.notices.info(format!(
+                "{file} no longer exists; {run} continues with the submitted version"
+            ));
+        } else if matches!(decode_result(&recorded.graph), Ok(Some(_))) {
+            // A program built the pipeline, and may have changed it since.
+            self.notices.info(format!(
+                "{run} has no pipeline file, so it is retried with its recorded pipeline and \
+                 notebook cells; to use the current ones, retry a run from `dg.runs(PIPELINE)` in \
+                 Python"
+            ));
+        }
+
+        if context.code_snapshot.is_some() {
+            self.add_snapshot(&mut recorded)?;
+        } else {
+            self.add_in_place_snapshot(&mut recorded)?;
+        }
+        Ok(RetrySource::Current(Box::new(recorded)))
     }
 
     /// Compiles a pipeline with the options, configuration and explicit parameters of a run.
@@ -204,7 +253,11 @@ impl SubmissionBuilder<'_> {
         let builder = self.clone().with_options(RunOptions {
             run_id: Some(record.run_id.clone()),
             tag: record.tag.clone(),
-            jobs: context.jobs.filter(|_| self.service.shares_working_tree()),
+            jobs: if self.service.shares_working_tree() {
+                context.jobs
+            } else {
+                None
+            },
             is_isolated: context.code_snapshot.is_some(),
             is_interactive: false,
         })?;
@@ -213,7 +266,13 @@ impl SubmissionBuilder<'_> {
 
         // A value that came from a default follows the pipeline's current default.
         let declared = recorded.decode_graph()?.parameters;
-        let default = |name: &str| declared.iter().find(|it| it.name == name)?.default.as_ref();
+        let default = |name: &str| {
+            declared
+                .iter()
+                .find(|parameter| parameter.name == name)?
+                .default
+                .as_ref()
+        };
         source::inherit_parameters(&mut source, record, |name, value| {
             default(name) != Some(value)
         });
@@ -239,6 +298,10 @@ impl SubmissionBuilder<'_> {
         }
         Ok(RetrySource::Current(Box::new(current)))
     }
+}
+
+fn name_a_file_help(run: &RunId) -> String {
+    format!("dagmar retry {run} FILE    retries with that pipeline")
 }
 
 /// Many projects have a `pipeline.yaml`, so the file name alone proves nothing.

@@ -239,7 +239,7 @@ pub fn inherit_parameters(
             .context
             .explicit_parameters
             .iter()
-            .any(|it| it == name)
+            .any(|explicit| explicit == name)
     };
 
     let has_file = source.parameters_file.is_some();

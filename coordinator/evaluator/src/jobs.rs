@@ -184,7 +184,9 @@ impl Job for CompileSection {
             self.cache_defaults.clone(),
             self.value_defaults.clone(),
         );
-        Ok(graph::encode(&graph.map_err(|reason| invalid(&reason))?))
+        Ok(graph::encode(
+            &graph.map_err(|error| invalid(&error.to_string()))?,
+        ))
     }
 }
 
@@ -205,7 +207,7 @@ impl Job for CheckConditions {
                 Code::BadGraph,
                 "the graph has an invalid condition; nothing was submitted",
             )
-            .with_detail(reason)
+            .with_detail(reason.to_string())
         })
     }
 }
@@ -281,7 +283,7 @@ impl Condition {
         context
             .conditions()
             .evaluate(&self.when, &bindings)
-            .map_err(|reason| invalid(&reason))
+            .map_err(|error| invalid(&error.to_string()))
     }
 }
 

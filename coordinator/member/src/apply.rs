@@ -1,7 +1,8 @@
 //! Applies committed entries and installed snapshots to the state, and dispatches their effects.
 
+use dagmar_common::ids::LogIndex;
 use dagmar_common::time::BootTime;
-use dagmar_coordinator_core::command::LogPosition;
+use dagmar_coordinator_core::command::{CommandBatch, LogPosition};
 use dagmar_coordinator_core::effect::Effect;
 use dagmar_coordinator_core::stored;
 use dagmar_replica::waiters::ProposalOutcome;
@@ -40,31 +41,13 @@ impl<T, L> Member<T, L> {
         };
         match body {
             EntryBody::Data(bytes) => {
-                let batch = match stored::decode_batch(&bytes) {
+                let batch = match self.read_batch(index, &bytes) {
                     Ok(batch) => batch,
-                    Err(error) => {
-                        self.halt(HaltReason::UnreadableEntry {
-                            index,
-                            reason: error.to_string(),
-                        });
+                    Err(reason) => {
+                        self.halt(reason);
                         return true;
                     }
                 };
-
-                if let Some(command) = batch
-                    .commands
-                    .iter()
-                    .find(|candidate| candidate.level() > self.levels.own)
-                {
-                    let needed = command.level();
-                    let supported = self.levels.own;
-                    let reason = format!(
-                        "the entry requires rule level {needed}, but this version supports only \
-                         {supported}"
-                    );
-                    self.halt(HaltReason::UnreadableEntry { index, reason });
-                    return true;
-                }
 
                 if let Some(leadership) = &mut self.leadership {
                     leadership.on_committed(position, &batch);
@@ -94,6 +77,27 @@ impl<T, L> Member<T, L> {
         self.undispatched = Some(undispatched);
         self.outputs.push_back(MemberOutput::Applied(entry));
         true
+    }
+
+    /// Decodes an entry, and checks that this version knows the rules for all of its commands.
+    fn read_batch(&self, index: LogIndex, bytes: &[u8]) -> Result<CommandBatch, HaltReason> {
+        let batch = stored::decode_batch(bytes).map_err(|error| HaltReason::UnreadableEntry {
+            index,
+            reason: error.to_string(),
+        })?;
+
+        let supported = self.levels.own;
+        for command in &batch.commands {
+            let needed = command.level();
+            if needed > supported {
+                let reason = format!(
+                    "the entry requires rule level {needed}, but this version supports only \
+                     {supported}"
+                );
+                return Err(HaltReason::UnreadableEntry { index, reason });
+            }
+        }
+        Ok(batch)
     }
 
     /// Answers the clients of the applied entry and turns its effects into messages.

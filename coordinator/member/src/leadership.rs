@@ -120,8 +120,8 @@ impl Leadership {
     /// they are unblocked instead of setting a timer.
     pub fn next_wakeup(&self, state: &State, now: BootTime, is_blocked: bool) -> BootTime {
         let wakeup = self.leader.next_wakeup();
-        match (state.next_deadline().filter(|_| !is_blocked), &self.clock) {
-            (Some(deadline), Some(clock)) => {
+        match (state.next_deadline(), &self.clock) {
+            (Some(deadline), Some(clock)) if !is_blocked => {
                 let due = now + clock.until(deadline, now);
                 wakeup
                     .min(due)

@@ -83,7 +83,7 @@ impl Snapshots {
     /// Starts a snapshot if one is due.
     pub fn start_if_due(&mut self) -> bool {
         let is_due = self.log_bytes >= self.policy.log_bytes_min.max(self.last_snapshot_bytes);
-        if self.is_saving || !is_due && !self.is_forced {
+        if self.is_saving || (!is_due && !self.is_forced) {
             return false;
         }
         self.log_bytes = 0;

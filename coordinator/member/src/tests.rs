@@ -546,7 +546,7 @@ fn state_hashes_detect_divergence() {
     cluster.apply_many_entries(512);
     let second = cluster.last_hash(A);
     assert!(second != first && second == cluster.last_hash(C));
-    assert!(second.map(|it| it.index) == cluster.last_hash(B).map(|it| it.index));
+    assert!(second.map(|hash| hash.index) == cluster.last_hash(B).map(|hash| hash.index));
     assert_ne!(second, cluster.last_hash(B));
 }
 

@@ -54,7 +54,9 @@ impl Cluster {
             if condition(self) {
                 return;
             }
-            self.replicas.values_mut().for_each(Replica::tick);
+            for replica in self.replicas.values_mut() {
+                replica.tick();
+            }
             self.run_until_idle();
         }
 

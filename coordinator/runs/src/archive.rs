@@ -331,14 +331,12 @@ impl Archive {
         }
 
         folder.finish(&mut entries);
-        let record = run_log.record;
-        let (pipeline, segments, logs, binary_version) = Default::default();
         let manifest = ArchiveManifest {
-            record,
-            pipeline,
-            segments,
-            logs,
-            binary_version,
+            record: run_log.record,
+            pipeline: String::new(),
+            segments: Vec::new(),
+            logs: Vec::new(),
+            binary_version: String::new(),
         };
         let contents = Contents::Draft {
             graph: run_log.graph,
@@ -366,15 +364,16 @@ impl Archive {
             .generations(run)?
             .into_iter()
             .rev()
-            .map(|it| history.open(run, it))
+            .map(|generation| history.open(run, generation))
             .collect()
     }
 
     /// Opens the earlier generations of the run, newest first.
     pub fn earlier_generations(&self) -> Result<Vec<Archive>, Error> {
-        let (Some(history), record) = (&self.history, &self.manifest.record) else {
+        let Some(history) = &self.history else {
             return Ok(Vec::new());
         };
+        let record = &self.manifest.record;
         let generations = history.generations(&record.run_id)?.into_iter().rev();
         let earlier = generations.filter(|generation| *generation < record.generation);
         earlier
@@ -589,12 +588,12 @@ fn damaged(path: &Path, error: &ArchiveDecodeError) -> Error {
     };
 
     let run_directory = path.ancestors().find(is_generation).and_then(Path::parent);
-    match run_directory.filter(|_| error.code == Code::Damaged) {
-        Some(run_directory) => error
+    match run_directory {
+        Some(run_directory) if error.code == Code::Damaged => error
             .with_detail("this run is ignored; other runs are not affected")
             .with_help(format!("restore {} from a backup", run_directory.display()))
             .with_help(deletion_hint(run_directory)),
-        None => error,
+        _ => error,
     }
 }
 

@@ -61,7 +61,8 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// When each of these live runs becomes late, if ever. Runs that cannot be read are left out.
     fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {
         let read = |run: RunId| {
-            let RunLog { record, graph, .. } = self.with_run(&run, |it| it.run_log(&run)).ok()?;
+            let RunLog { record, graph, .. } =
+                self.with_run(&run, |view| view.run_log(&run)).ok()?;
             let limit = decode_settings(&graph).ok()?.deadline;
             Some((
                 run,

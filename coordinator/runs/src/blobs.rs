@@ -90,7 +90,7 @@ pub fn follow_snapshots(
     crate::reproduce::follow(references, context)?;
     code_snapshots::all_snapshots(context)
         .into_iter()
-        .try_for_each(|it| references.snapshot(it))
+        .try_for_each(|snapshot| references.snapshot(snapshot))
 }
 
 /// The inputs count too: those of a kept step may come from a step that has run again since.
@@ -213,7 +213,7 @@ mod tests {
     fn a_run_references_its_code_its_artifacts_and_the_data_in_its_large_values() {
         let (_dir, store) = open_store();
         let [code, put, data] =
-            [["a", "b"], ["c", "d"], ["e", "f"]].map(|it| store_tree(&store, it));
+            [["a", "b"], ["c", "d"], ["e", "f"]].map(|texts| store_tree(&store, texts));
         let dir = DataRef::Dir {
             name: "raw".into(),
             tree: data.reference,
@@ -251,11 +251,14 @@ mod tests {
             .remove(&Vec::from_iter(stored.tree.content_blobs()))
             .unwrap();
         let first = store_text(&store, "a");
-        assert_eq!(downloaded(&store, &|it| it.tree(root)), Err(Code::NotFound));
+        assert_eq!(
+            downloaded(&store, &|references| references.tree(root)),
+            Err(Code::NotFound)
+        );
 
         let second = store_text(&store, "b");
         assert_eq!(
-            downloaded(&store, &|it| it.tree(root)),
+            downloaded(&store, &|references| references.tree(root)),
             Ok([root, first, second].into())
         );
     }

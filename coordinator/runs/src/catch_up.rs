@@ -100,9 +100,10 @@ fn latest_change(node: &NodeRecord, enclosing_frame: Option<&FrameRecord>) -> Op
             .is_some_and(|(path, _)| path == &*frame.path)
     };
 
-    let item = enclosing_frame
-        .filter(is_inside)
-        .filter(|_| node.status == NodeStatus::Failed);
+    let item = match node.status {
+        NodeStatus::Failed => enclosing_frame.filter(is_inside),
+        _ => None,
+    };
     Some(StepChange {
         at: ended.as_ref().map_or(WallTime(0), |(at, _)| *at),
         path: node.path.clone(),

@@ -76,15 +76,15 @@ pub fn use_recorded(
     for root in all_snapshots(context) {
         let snapshot = code_snapshot::load(backend, root);
         let snapshot = match snapshot
-            .and_then(|it| code_snapshot::with_available_files(backend, it))
+            .and_then(|snapshot| code_snapshot::with_available_files(backend, snapshot))
         {
             Err(error) if error.code == Code::NotFound => return Err(missing_snapshot_error(run)),
             snapshot => snapshot?,
         };
 
         let mut uses = BlobUses::default();
-        for it in snapshot.files().filter_map(|(_, file)| BlobUse::of(file)) {
-            uses.insert(it);
+        for used in snapshot.files().filter_map(|(_, file)| BlobUse::of(file)) {
+            uses.insert(used);
         }
         if !uses
             .unsatisfied(&|digests| blobs::missing(backend, digests))?
@@ -151,7 +151,7 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
         }
     }
 
-    if pinned.is_empty() && default == last || pinned.len() > PINNED_STEPS_MAX {
+    if (pinned.is_empty() && default == last) || pinned.len() > PINNED_STEPS_MAX {
         return Ok(false);
     }
     next.code_snapshot = default;

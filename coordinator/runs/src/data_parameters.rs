@@ -38,14 +38,15 @@ pub fn check(
 
     // `apply` rejects a malformed graph with a better message.
     let declared = graph::decode_parameters(&submission.graph).unwrap_or_default();
-    for Parameter { name, kind, .. } in declared.iter().filter(|it| it.kind.is_data()) {
+    for Parameter { name, kind, .. } in declared.iter().filter(|parameter| parameter.kind.is_data())
+    {
         let mut values = submission
             .parameters
             .iter()
             .filter(|(other, _)| **other == **name);
         let value = values
             .next()
-            .filter(|(_, it)| kind.accepts(it) && values.next().is_none());
+            .filter(|(_, value)| kind.accepts(value) && values.next().is_none());
         let name = sanitize(name);
         let kind = kind.as_str();
         let upload = format!("dagmar run FILE -p {name}=PATH    uploads a path, or pins a URL");

@@ -98,11 +98,11 @@ fn node(shape: &Shape, state: &ShapeState) -> v1::DiagramNode {
         counts: Some(state.frames().unwrap_or(state.counts).into()),
         cached_count: state.cached_count,
         start_time: state.times.start().map(timestamp),
-        end_time: state
-            .times
-            .end()
-            .filter(|_| state.has_ended())
-            .map(timestamp),
+        end_time: if state.has_ended() {
+            state.times.end().map(timestamp)
+        } else {
+            None
+        },
     }
 }
 

@@ -114,10 +114,10 @@ fn plan_from_cache(
     graph: &Graph,
 ) -> v1::RunPlan {
     let has_cache = graph.tasks.iter().any(|task| task.cache.is_some());
-    let (mut forecast, obstacle) = match backend.working_tree().filter(|_| has_cache) {
-        Some(tree) => (tree.forecast_cache(submission, graph), UNKNOWN_LOCALLY),
+    let (mut forecast, obstacle) = match backend.working_tree() {
+        Some(tree) if has_cache => (tree.forecast_cache(submission, graph), UNKNOWN_LOCALLY),
         // The variables and the files of a worker decide.
-        None => (CacheForecast::new(), UNKNOWN_ON_CLUSTER),
+        _ => (CacheForecast::new(), UNKNOWN_ON_CLUSTER),
     };
 
     let step = |(path, task): (String, &Task)| {

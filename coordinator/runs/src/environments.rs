@@ -66,7 +66,7 @@ fn recorded_pins(
     for_each_step(run_log.entries, |step| {
         let recorded = original
             .task_at(&step.path)
-            .and_then(|it| it.environment.python.as_ref());
+            .and_then(|task| task.environment.python.as_ref());
         let Some((recorded, blob)) = recorded.zip(HostEnvironment::named_in(&step.outputs)) else {
             return Ok(());
         };
@@ -81,7 +81,7 @@ fn recorded_pins(
         by_definition.insert(recorded, blob);
         let task = graph
             .task_at(&step.path)
-            .filter(|it| definition(it).as_ref() == Some(recorded));
+            .filter(|task| definition(task).as_ref() == Some(recorded));
         if let Some(task) = task {
             let attempt = (step.attempts.last().map(|attempt| attempt.started_at), blob);
             let latest = by_task.entry(task).or_insert(attempt);

@@ -45,7 +45,7 @@ pub fn why(
 
             let has_failed = node.status == NodeStatus::Failed;
             let is_selected = match path {
-                Some(path) => *path == *node.path || has_failed && is_inside(&node.path, path),
+                Some(path) => *path == *node.path || (has_failed && is_inside(&node.path, path)),
                 None => has_failed || is_marked(&node),
             };
             if is_selected && reasons.len() >= REASONS_MAX {
@@ -109,19 +109,19 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
         }
         detail
     });
-    let item = item
-        .filter(|item| !item.label.is_empty())
-        .map(|item| format!("item value: {}", item.label));
-    let item = item
-        .into_iter()
-        .filter(|_| node.status == NodeStatus::Failed);
+    let item = match item {
+        Some(item) if node.status == NodeStatus::Failed && !item.label.is_empty() => {
+            Some(format!("item value: {}", item.label))
+        }
+        _ => None,
+    };
     let cache = CacheStatus::find(&node.outputs)
         .into_iter()
         .flat_map(|status| {
             let (summary, reasons) = status.explain();
             std::iter::once(summary).chain(reasons.into_iter().map(|reason| format!("  {reason}")))
         });
-    let details = item.chain(details).chain(cache).collect();
+    let details = item.into_iter().chain(details).chain(cache).collect();
     Explanation {
         details,
         ..Explanation::new(node.path.clone(), message)

@@ -1,7 +1,7 @@
 //! The failed steps of a run, the most relevant first.
 
 use dagmar_common::error::Error;
-use dagmar_common::graph::StepKind;
+use dagmar_common::graph::{Graph, StepKind};
 use dagmar_common::record::display::failure_reason;
 use dagmar_common::record::failures::{FailedStep, FailureFinder, UNFOLDED_FAILURES_MAX};
 use dagmar_common::record::json::StepIndex;
@@ -12,6 +12,11 @@ use dagmar_proto::v1;
 use crate::steps::RunScan;
 
 const PAGE_SIZE_DEFAULT: usize = 10;
+
+struct ListedFailure {
+    step: FailedStep,
+    is_handled: bool,
+}
 
 pub fn list(
     run: RunScan<'_>,
@@ -24,16 +29,18 @@ pub fn list(
         0 => PAGE_SIZE_DEFAULT,
         size => size.min(UNFOLDED_FAILURES_MAX),
     };
+
     let graph = run.graph;
-    let index = StepIndex::of(run.graph);
-    let mut listed = Vec::<(bool, FailedStep)>::new();
+    let index = StepIndex::of(graph);
+    let mut listed = Vec::<ListedFailure>::new();
     let mut total_size = 0;
-    let mut add = |failure: FailedStep| {
-        total_size += failure.count;
-        let is_handled = failure.is_handled(graph, &index);
-        let key = (is_handled, failure.node.end_index);
-        let position = listed.partition_point(|other| (other.0, other.1.node.end_index) <= key);
-        listed.insert(position, (is_handled, failure));
+    let mut add = |step: FailedStep| {
+        total_size += step.count;
+        let is_handled = step.is_handled(graph, &index);
+        let key = (is_handled, step.node.end_index);
+        let position =
+            listed.partition_point(|other| (other.is_handled, other.step.node.end_index) <= key);
+        listed.insert(position, ListedFailure { step, is_handled });
         listed.truncate(limit);
     };
 
@@ -41,8 +48,24 @@ pub fn list(
     for entry in run.entries {
         finder.push(&entry?, &mut add);
     }
-    finder.finish().into_iter().for_each(add);
+    if let Some(last) = finder.finish() {
+        add(last);
+    }
 
+    let failures = listed
+        .into_iter()
+        .map(|failure| describe(failure, graph, &index))
+        .collect();
+    Ok(v1::ListFailuresResponse {
+        failures,
+        total_size,
+    })
+}
+
+fn describe(failure: ListedFailure, graph: &Graph, index: &StepIndex<'_>) -> v1::StepFailure {
+    let FailedStep {
+        mut node, frames, ..
+    } = failure.step;
     let has_kind = |path: &str, kind| {
         index
             .locate(path)
@@ -50,40 +73,30 @@ pub fn list(
     };
 
     let is_item = |frame: &&FrameRecord| has_kind(frame.composite(), StepKind::Map);
-    let message = |(
-        is_handled,
-        FailedStep {
-            mut node, frames, ..
-        },
-    ): (bool, FailedStep)| {
-        let item = frames.iter().map(|(frame, _)| frame).rfind(is_item);
-        let reason = failure_reason(&node);
-        let child =
-            child_run::named_in(&node.reason).filter(|_| has_kind(&node.path, StepKind::Run));
-
-        // Parameters can be large.
-        let attempt = node.attempts.pop().map(|it| AttemptRecord {
-            parameters: Vec::new(),
-            ..it
-        });
-        v1::StepFailure {
-            path: format_step_path(&node.path),
-            item: item
-                .map(|frame| frame.label.to_string())
-                .unwrap_or_default(),
-            reason,
-            error_line: attempt
-                .as_ref()
-                .map_or("", AttemptRecord::error_line)
-                .to_owned(),
-            attempt: attempt.as_ref().map(Into::into),
-            is_handled,
-            child_run_id: child.map(|it| it.to_string()).unwrap_or_default(),
-        }
+    let item = frames.iter().map(|(frame, _)| frame).rfind(is_item);
+    let reason = failure_reason(&node);
+    let child_run_id = match child_run::named_in(&node.reason) {
+        Some(child) if has_kind(&node.path, StepKind::Run) => child.to_string(),
+        _ => String::new(),
     };
 
-    Ok(v1::ListFailuresResponse {
-        failures: listed.into_iter().map(message).collect(),
-        total_size,
-    })
+    // Parameters can be large.
+    let attempt = node.attempts.pop().map(|attempt| AttemptRecord {
+        parameters: Vec::new(),
+        ..attempt
+    });
+    v1::StepFailure {
+        path: format_step_path(&node.path),
+        item: item
+            .map(|frame| frame.label.to_string())
+            .unwrap_or_default(),
+        reason,
+        error_line: attempt
+            .as_ref()
+            .map_or("", AttemptRecord::error_line)
+            .to_owned(),
+        attempt: attempt.as_ref().map(Into::into),
+        is_handled: failure.is_handled,
+        child_run_id,
+    }
 }

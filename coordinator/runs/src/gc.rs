@@ -54,12 +54,16 @@ pub(crate) fn collect(
 
     // Only another coordinator may know which checkpoint of a step is the current one.
     if !garbage.is_empty() {
-        let mut mark = |used: BlobUse| used.candidates().for_each(|blob| _ = garbage.remove(&blob));
+        let mut mark = |used: BlobUse| {
+            for blob in used.candidates() {
+                garbage.remove(&blob);
+            }
+        };
         let mut references = References::new(backend, &mut mark);
         backend
             .all_checkpoints()?
             .into_iter()
-            .try_for_each(|it| references.tree(it))?;
+            .try_for_each(|checkpoint| references.tree(checkpoint))?;
     }
 
     let garbage = Vec::from_iter(garbage);
@@ -83,7 +87,7 @@ pub fn unreadable_runs(backend: &impl RunBackend) -> Result<Vec<String>, Error> 
         .indexed()?
         .unreadable
         .into_iter()
-        .map(|it| it.message);
+        .map(|archive| archive.message);
     Ok(archives.chain(backend.unreadable_live_runs()?).collect())
 }
 
@@ -128,9 +132,13 @@ pub fn unreferenced(
     let history = backend.history()?;
     let candidates = RefCell::new(candidates);
     let IndexedHistory { index, unreadable } = history.indexed()?;
-    let is_removed =
-        |it: &UnreadableArchive| it.run.as_ref().is_some_and(|it| removed.contains(it));
-    if let Some(archive) = unreadable.into_iter().find(|it| !is_removed(it)) {
+    let is_removed = |archive: &UnreadableArchive| {
+        archive
+            .run
+            .as_ref()
+            .is_some_and(|run| removed.contains(run))
+    };
+    if let Some(archive) = unreadable.into_iter().find(|archive| !is_removed(archive)) {
         return Err(unreadable_error(archive.message));
     }
 
@@ -167,7 +175,7 @@ pub fn unreferenced(
             let archives = Archive::all_generations(&*history, &run)?;
             archives
                 .iter()
-                .try_for_each(|it| blobs::follow_run(&mut references, it.run_log()?))
+                .try_for_each(|archive| blobs::follow_run(&mut references, archive.run_log()?))
         };
 
         // A run that another process has removed in the meantime needs nothing.

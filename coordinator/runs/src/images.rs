@@ -49,7 +49,7 @@ pub fn pinned_graph(run_log: RunLog, only_step: Option<&str>) -> Result<Graph, E
     let mut last = BTreeMap::<&Task, _>::new();
     for_each_image(run_log.entries, |step, digest| {
         let is_selected = only_step.is_none_or(|path| *path == *step.path);
-        if let Some(task) = graph.task_at(&step.path).filter(|_| is_selected) {
+        if is_selected && let Some(task) = graph.task_at(&step.path) {
             let started = step.attempts.last().map(|attempt| attempt.started_at);
             if last
                 .get(task)
@@ -79,7 +79,7 @@ pub fn unpinned(mut graph: Graph) -> Graph {
         task.environment
             .env
             .retain(|(name, _)| name != PINNED_IMAGE_VARIABLE);
-        for python in task.environment.python.iter_mut() {
+        if let Some(python) = &mut task.environment.python {
             python.pin = None;
         }
     }

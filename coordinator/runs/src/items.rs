@@ -7,7 +7,7 @@ use std::sync::Arc;
 use dagmar_api::no_such_step;
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{NodeKind, is_inside};
+use dagmar_common::graph::{Graph, NodeKind, is_inside};
 use dagmar_common::record::display::failure_summary;
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::timeline::TimeRange;
@@ -42,53 +42,17 @@ pub fn list(
         record,
         entries,
     } = run;
-    let index = StepIndex::of(graph);
-    let mut table = Table::new(request)?;
-    let mut arguments = Arguments::new(graph, record);
-    let mut frames = None::<FrameCounts>;
-    let mut item = None::<Item>;
-    let mut logs_read = 0;
-    let mut visit = |entry: RunLogEntry| {
-        match entry {
-            RunLogEntry::Frame(frame) => {
-                if frame.composite() == path {
-                    table.extend(item.take());
-                    let is_item = frames
-                        .as_mut()
-                        .is_some_and(|it| it.add(frame.status, 1) > 0);
-                    item = is_item.then(|| Item::new(frame.clone()));
-                }
-                arguments.enter(frame);
-            }
-            RunLogEntry::Node(node) if *node.path == *path => {
-                frames.get_or_insert_default().open(&node);
-            }
-            RunLogEntry::Node(node) => {
-                let Some(item) = item
-                    .as_mut()
-                    .filter(|it| is_inside(&node.path, &it.frame.path))
-                else {
-                    return Ok(());
-                };
-
-                item.add_step(&node, record);
-                let Some(NodeKind::Task(task)) = index.kind(&node.path) else {
-                    return Ok(());
-                };
-                logs_read += usize::from(node.status == NodeStatus::Leased);
-                item.add_task(&node, Some(logs).filter(|_| logs_read <= LOGS_READ_MAX));
-
-                // The items of an inner map say nothing about this one.
-                let mut inner_keys = node.path[item.frame.path.len()..].split('.').step_by(2);
-                if !inner_keys.any(|key| key.parse::<u32>().is_ok()) {
-                    let attempt = node.deciding_attempt();
-                    item.arguments
-                        .extend(arguments.of(&node.path, graph.task(task), attempt));
-                }
-            }
-            RunLogEntry::Repeated(_) => {}
-        }
-        Ok::<(), Error>(())
+    let mut collector = ItemCollector {
+        path: &path,
+        graph,
+        record,
+        index: StepIndex::of(graph),
+        logs,
+        table: Table::new(request)?,
+        arguments: Arguments::new(graph, record),
+        frames: None,
+        item: None,
+        logs_read: 0,
     };
 
     let mut has_entered = false;
@@ -101,12 +65,17 @@ pub fn list(
         } else if !is_inside(&path, entry.path()) {
             continue;
         }
-        unfold(entry, &mut visit)?;
+        unfold(entry, &mut |entry| {
+            collector.add_entry(entry);
+            Ok::<(), Error>(())
+        })?;
     }
+    collector.finish_item();
 
-    table.extend(item);
-    let frames = frames.ok_or_else(|| no_such_step(&record.run_id, &path))?;
-    if !matches!(index.kind(&path), Some(NodeKind::Composite(_))) {
+    let frames = collector
+        .frames
+        .ok_or_else(|| no_such_step(&record.run_id, &path))?;
+    if !matches!(collector.index.kind(&path), Some(NodeKind::Composite(_))) {
         let message = format!(
             "{} has no items, branches or iterations",
             sanitize(&request.path)
@@ -116,8 +85,79 @@ pub fn list(
 
     Ok(v1::ListItemsResponse {
         counts: Some(frames.counts().into()),
-        ..table.finish()
+        ..collector.table.finish()
     })
+}
+
+/// Fills the table from the entries in and around a composite, in the order of the run log.
+struct ItemCollector<'a> {
+    /// The dot path of the composite.
+    path: &'a str,
+    graph: &'a Graph,
+    record: &'a RunRecord,
+    index: StepIndex<'a>,
+    logs: &'a dyn LogReader,
+    table: Table<'a>,
+    arguments: Arguments<'a>,
+    /// None until the composite has been found.
+    frames: Option<FrameCounts>,
+    /// The item whose steps are being read.
+    item: Option<Item>,
+    logs_read: usize,
+}
+
+impl ItemCollector<'_> {
+    fn add_entry(&mut self, entry: RunLogEntry) {
+        match entry {
+            RunLogEntry::Frame(frame) => self.enter_frame(frame),
+            RunLogEntry::Node(node) if *node.path == *self.path => {
+                self.frames.get_or_insert_default().open(&node);
+            }
+            RunLogEntry::Node(node) => self.add_step(&node),
+            RunLogEntry::Repeated(_) => {}
+        }
+    }
+
+    fn enter_frame(&mut self, frame: FrameRecord) {
+        if frame.composite() == self.path {
+            self.finish_item();
+            if let Some(counts) = &mut self.frames
+                && counts.add(frame.status, 1) > 0
+            {
+                self.item = Some(Item::new(frame.clone()));
+            }
+        }
+        self.arguments.enter(frame);
+    }
+
+    fn add_step(&mut self, node: &NodeRecord) {
+        let Some(item) = &mut self.item else {
+            return;
+        };
+        if !is_inside(&node.path, &item.frame.path) {
+            return;
+        }
+        item.add_step(node, self.record);
+
+        let Some(NodeKind::Task(task)) = self.index.kind(&node.path) else {
+            return;
+        };
+        self.logs_read += usize::from(node.status == NodeStatus::Leased);
+        let logs = (self.logs_read <= LOGS_READ_MAX).then_some(self.logs);
+        item.add_task(node, logs);
+
+        // The items of an inner map say nothing about this one.
+        let mut inner_keys = node.path[item.frame.path.len()..].split('.').step_by(2);
+        if !inner_keys.any(|key| key.parse::<u32>().is_ok()) {
+            let task = self.graph.task(task);
+            let arguments = self.arguments.of(&node.path, task, node.deciding_attempt());
+            item.arguments.extend(arguments);
+        }
+    }
+
+    fn finish_item(&mut self) {
+        self.table.extend(self.item.take());
+    }
 }
 
 /// A frame, and what its steps have contributed so far.
@@ -136,12 +176,11 @@ struct Item {
 
 impl Item {
     fn new(frame: FrameRecord) -> Item {
-        let (times, arguments, metrics) = Default::default();
         Item {
             frame,
-            times,
-            arguments,
-            metrics,
+            times: TimeRange::default(),
+            arguments: BTreeMap::new(),
+            metrics: BTreeMap::new(),
             steps: None,
             failure: None,
             is_cached: None,
@@ -193,12 +232,12 @@ impl Item {
             arguments_json: self
                 .arguments
                 .into_iter()
-                .filter(|it| arguments.contains(&it.0))
+                .filter(|(name, _)| arguments.contains(name))
                 .collect(),
             metrics_json: self
                 .metrics
                 .into_iter()
-                .filter(|it| metrics.contains(&it.0))
+                .filter(|(name, _)| metrics.contains(name))
                 .collect(),
             step: format_step_path(&step),
             error,

@@ -32,8 +32,11 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
                 return Err(Error::new(Code::Usage, message).with_help("start a new run"));
             }
             let graph = submission.decode_graph()?;
-            let steps =
-                encode_step_records(steps.into_iter().filter(|it| is_transferable(&graph, it)));
+            let steps = encode_step_records(
+                steps
+                    .into_iter()
+                    .filter(|step| is_transferable(&graph, step)),
+            );
             Some(ImportedSteps { generation, steps })
         }
         Some(ResultReuse::ValidResults(source)) => {

@@ -27,14 +27,16 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
             indexed.unreadable,
         ))
     })?;
-    for run in page.runs.iter().filter(|_| query.include_parameters) {
-        let values = read(run)
-            .into_iter()
-            .filter(|(name, _)| !parameter::is_hidden(name));
-        let values = values
-            .take(PARAMETERS_MAX)
-            .map(|(name, value)| (name, for_display(&value)));
-        page.parameters.insert(run.run_id.clone(), values.collect());
+
+    if query.include_parameters {
+        for run in &page.runs {
+            let values = read(run)
+                .into_iter()
+                .filter(|(name, _)| !parameter::is_hidden(name))
+                .take(PARAMETERS_MAX)
+                .map(|(name, value)| (name, for_display(&value)));
+            page.parameters.insert(run.run_id.clone(), values.collect());
+        }
     }
     backend.annotate_list(&mut page.runs, &unreadable);
     Ok(page)
@@ -47,11 +49,12 @@ fn parameters(
     run: &RunSummary,
 ) -> Vec<(Arc<str>, Value)> {
     let id = &run.run_id;
-    let archive = (run.status != RunStatus::Running).then(|| history.open(id, run.generation).ok());
-    match archive.flatten() {
-        Some(archive) => archive.manifest.record.initial_parameters,
-        None => backend
-            .with_run(id, |access| access.initial_parameters(id))
-            .unwrap_or_default(),
+    if run.status != RunStatus::Running
+        && let Ok(archive) = history.open(id, run.generation)
+    {
+        return archive.manifest.record.initial_parameters;
     }
+    backend
+        .with_run(id, |access| access.initial_parameters(id))
+        .unwrap_or_default()
 }

@@ -131,7 +131,9 @@ pub fn stream_stored(
                             &mut send,
                         ) {
                             Ok(is_connected) => has_reader &= is_connected,
-                            Err(error) => _ = first_error.get_or_insert(error),
+                            Err(error) => {
+                                first_error.get_or_insert(error);
+                            }
                         }
                     }
                     Ok(())
@@ -159,17 +161,20 @@ pub fn selected_attempts<'a>(
     query: &LogQuery,
     node: &'a NodeRecord,
 ) -> impl Iterator<Item = &'a AttemptRecord> {
-    let is_inside = query
+    let is_selected = query
         .path
         .as_ref()
         .is_none_or(|path| is_inside(&node.path, path));
-    let selected = query.attempt.and_then(|number| node.attempt(number));
-    let all = if query.attempt.is_none() {
-        &node.attempts[..]
-    } else {
+    let attempts: &[AttemptRecord] = if !is_selected {
         &[]
+    } else if let Some(number) = query.attempt {
+        node.attempt(number)
+            .map(std::slice::from_ref)
+            .unwrap_or_default()
+    } else {
+        &node.attempts
     };
-    all.iter().chain(selected).filter(move |_| is_inside)
+    attempts.iter()
 }
 
 /// Sends the stored output after the first `from` bytes, and an end marker. Returns false if the

@@ -99,14 +99,14 @@ mod tests {
     fn pages_have_every_run_once_and_the_newest_first() {
         let ended = (0..60).filter(|number| number % 7 != 0);
         let index = index_of(&Vec::from_iter(
-            ended.map(|it| run(it, RunStatus::Succeeded)),
+            ended.map(|number| run(number, RunStatus::Succeeded)),
         ));
 
         // The last two are also in the index: one has just ended, and one is being retried.
         let live = (0..60)
             .step_by(7)
             .chain([58, 59])
-            .map(|it| run(it, RunStatus::Running));
+            .map(|number| run(number, RunStatus::Running));
         let live = Vec::from_iter(live);
         for limit in [1, 7, 60, 1_000] {
             let pages = pages(
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn a_page_examines_a_bounded_number_of_runs() {
         let index = index_of(&Vec::from_iter(
-            (0..10_010).map(|it| run(it, RunStatus::Failed)),
+            (0..10_010).map(|number| run(number, RunStatus::Failed)),
         ));
         let query = ListRunsQuery {
             limit: 9,

@@ -209,7 +209,11 @@ pub(crate) fn given_values(
 ) -> BTreeMap<Arc<str>, GivenValue> {
     let task = graph.task_at(&step.path);
     let sees_all = task.is_none_or(|task| task.arguments.is_none());
-    let initial = record.initial_parameters.iter().filter(|_| sees_all);
+    let initial: &[(Arc<str>, Value)] = if sees_all {
+        &record.initial_parameters
+    } else {
+        &[]
+    };
     let recorded = step
         .attempts
         .last()
@@ -231,6 +235,7 @@ pub(crate) fn given_values(
     };
 
     let parameters = initial
+        .iter()
         .chain(recorded)
         .filter(|(key, _)| OutputKind::Parameter.matches(key));
     parameters.filter_map(given).collect()

@@ -175,8 +175,8 @@ impl<B: RunBackend> RunAccess for Runs<B> {
 
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
         let mut explanations = self.0.with_run(run, |access| access.explain(run, path))?;
-        for it in explanations.iter_mut() {
-            catalog::shown_files::resolve(&self.0, it);
+        for explanation in &mut explanations {
+            catalog::shown_files::resolve(&self.0, explanation);
         }
         Ok(explanations)
     }

@@ -67,7 +67,7 @@ impl<'g> TaskIndex<'g> {
         for (path, task) in graph.steps() {
             by_pattern
                 .entry(wildcard_path(&path))
-                .and_modify(|it| *it = None)
+                .and_modify(|task| *task = None)
                 .or_insert(Some(task));
         }
         TaskIndex { graph, by_pattern }

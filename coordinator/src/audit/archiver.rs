@@ -53,7 +53,7 @@ impl AuditArchiver {
             if self
                 .roster
                 .as_ref()
-                .is_some_and(|it| it.leader() != LeaderLocation::Local)
+                .is_some_and(|roster| roster.leader() != LeaderLocation::Local)
             {
                 continue;
             }
@@ -80,7 +80,10 @@ impl AuditArchiver {
             )
         })?;
         for chunk in backlog.chunks(SEGMENT_RECORDS) {
-            let (replaced, earlier) = open.take().map(|it| (it.name, it.records)).unzip();
+            let (replaced, earlier) = open
+                .take()
+                .map(|segment| (segment.name, segment.records))
+                .unzip();
             let mut records = earlier.unwrap_or_default();
             records.extend(chunk.iter().map(|record| AuditRecord::clone(record)));
             let name = self.runtime.block_on(self.segments.put(&records))?;

@@ -46,10 +46,11 @@ pub fn record_of(rule: Option<&MethodRule>, request: &Extensions) -> AuditRecord
         address: address
             .map(|address| address.to_string())
             .unwrap_or_default(),
-        namespace: request
-            .get::<Namespace>()
-            .filter(|_| is_namespaced)
-            .cloned(),
+        namespace: if is_namespaced {
+            request.get::<Namespace>().cloned()
+        } else {
+            None
+        },
         method: rule
             .and_then(|rule| rule.path.rsplit('/').next())
             .unwrap_or_default()

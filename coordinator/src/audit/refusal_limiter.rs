@@ -81,7 +81,10 @@ mod tests {
         assert!((0..10_000).all(|call| limiter.admit(refusal("", call % 1_000)).is_none()));
         let summaries = limiter.end_window();
         assert_eq!(summaries.len(), ADDRESSES_MAX + 1);
-        assert_eq!(summaries.iter().map(|it| it.count).sum::<u64>(), 10_000);
+        assert_eq!(
+            summaries.iter().map(|summary| summary.count).sum::<u64>(),
+            10_000
+        );
         assert_eq!((&*summaries[0].address, summaries[1].count), ("", 10));
         assert_eq!(limiter.end_window(), []);
     }

@@ -133,7 +133,7 @@ impl AuditSegments {
             .list_since(WallTime(0))
             .await?
             .into_iter()
-            .filter(|it| it.last < horizon)
+            .filter(|segment| segment.last < horizon)
         {
             self.remove(name).await?;
         }
@@ -172,7 +172,11 @@ impl AuditSegments {
                     .as_deref()
                     .map(decode)
                 {
-                    Some(Ok(records)) => records.iter().for_each(|it| query.offer(it, &mut page)),
+                    Some(Ok(records)) => {
+                        for record in &records {
+                            query.offer(record, &mut page);
+                        }
+                    }
                     Some(Err(error)) => page.warnings.push(format!("{name} {error}")),
                     None => continue 'attempts,
                 }

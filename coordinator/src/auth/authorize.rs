@@ -275,14 +275,16 @@ impl Authorizer {
             let holder = claims
                 .member
                 .clone()
-                .filter(|it| it.cluster == authority.cluster());
+                .filter(|member| member.cluster == authority.cluster());
             let holder = holder.ok_or_else(|| foreign_certificate_error(authority.cluster()))?;
             let is_peer = holder.role == Role::Peer && claims.not_after >= clock::wall();
-            let forwarded = forwarded_credential(request.headers()).filter(|_| is_peer);
-            return Ok(forwarded.unwrap_or(Credential::Certificate {
+            if is_peer && let Some(forwarded) = forwarded_credential(request.headers()) {
+                return Ok(forwarded);
+            }
+            return Ok(Credential::Certificate {
                 holder,
                 expires_at: claims.not_after,
-            }));
+            });
         }
 
         let Some(header) = request.headers().get(header::AUTHORIZATION) else {
@@ -297,7 +299,7 @@ impl Authorizer {
             .ok()
             .and_then(|header| header.strip_prefix("Bearer "));
         Ok(token
-            .and_then(|it| authority.tokens.verify_api_token(it))
+            .and_then(|token| authority.tokens.verify_api_token(token))
             .unwrap_or(Credential::None))
     }
 
@@ -379,17 +381,26 @@ impl Authorizer {
 
 fn client_address(request: &Request) -> Option<ClientAddress> {
     let connection = request.extensions().get::<ConnectionInfo>()?;
-    let forwarded = forwarded_address(request.headers()).filter(|_| connection.is_peer());
-    Some(forwarded.unwrap_or(ClientAddress(connection.address)))
+    if let Some(forwarded) = forwarded_address(request.headers())
+        && connection.is_peer()
+    {
+        return Some(forwarded);
+    }
+    Some(ClientAddress(connection.address))
 }
 
 /// A link cannot set a header, so a download can also name its namespace in the query.
 fn requested_namespace(request: &Request) -> Result<Namespace, Error> {
-    let query = request
-        .uri()
-        .query()
-        .filter(|_| web::is_download(request.uri().path()));
-    let parameter = query.and_then(|it| it.split('&').find_map(|it| it.strip_prefix("namespace=")));
+    let query = if web::is_download(request.uri().path()) {
+        request.uri().query()
+    } else {
+        None
+    };
+    let parameter = query.and_then(|query| {
+        query
+            .split('&')
+            .find_map(|pair| pair.strip_prefix("namespace="))
+    });
     let header = request
         .headers()
         .get(NAMESPACE_HEADER)

@@ -193,8 +193,10 @@ impl Caller {
         let Caller::Member(member) = self else {
             return None;
         };
-        let id = u128::from_str_radix(&member.name, 16).ok();
-        id.filter(|_| member.role == Role::Worker).map(WorkerId)
+        if member.role != Role::Worker {
+            return None;
+        }
+        u128::from_str_radix(&member.name, 16).ok().map(WorkerId)
     }
 
     /// Whether the caller may act as this worker.

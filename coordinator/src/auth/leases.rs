@@ -22,7 +22,7 @@ pub fn restrict_workers(methods: Router, driver: DriverHandle) -> Router {
 
 async fn middleware(State(driver): State<DriverHandle>, request: Request, next: Next) -> Response {
     if let Some(worker) = Caller::of(request.extensions()).worker_id()
-        && MethodRule::find(request.uri().path()).is_some_and(|it| it.scope == Scope::Namespace)
+        && MethodRule::find(request.uri().path()).is_some_and(|rule| rule.scope == Scope::Namespace)
     {
         let namespace = request.extensions().get().cloned().unwrap_or_default();
         if let Err(error) = check(&driver, worker, &namespace).await {

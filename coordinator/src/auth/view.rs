@@ -122,7 +122,7 @@ impl AccessView {
             *role_everywhere = self
                 .namespaces
                 .iter()
-                .map(|it| grants.role_in(it))
+                .map(|namespace| grants.role_in(namespace))
                 .min()
                 .flatten();
         }

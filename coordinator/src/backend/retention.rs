@@ -206,8 +206,9 @@ impl ClusterBackend {
                 self.blobs.prune_cache()?;
                 self.live.handle.compact_log()?;
             }
-            self.blobs
-                .remove_local_checkpoints(&removals.iter().map(|it| it.run.clone()).collect())?;
+            self.blobs.remove_local_checkpoints(
+                &removals.iter().map(|removal| removal.run.clone()).collect(),
+            )?;
             index.set_applied(removals)?;
             index.erase_deleted_rows()?;
         }
@@ -286,7 +287,7 @@ impl ClusterBackend {
         let number = self
             .live
             .scoped()
-            .read(move |state| state.find_run(&id).map(|it| it.number()))?;
+            .read(move |state| state.find_run(&id).map(|run| run.number()))?;
         self.history.commit(Vec::from_iter(number))?;
         let added = run_logs.and_then(|(run_log, second_pass)| {
             isolated(|| footprint.add(run_log, second_pass.entries, self))
@@ -301,14 +302,14 @@ impl ClusterBackend {
     /// would hide it.
     fn withdraw_alerts(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         let mut pending = self.live.read(|state| state.alerts().pending_after(0))?;
-        pending.retain(|it| {
-            it.recipient != Recipient::Operator
-                && it.alert.namespace == self.live.namespace
-                && it.alert.run().is_some_and(|run| runs.contains(run))
+        pending.retain(|alert| {
+            alert.recipient != Recipient::Operator
+                && alert.alert.namespace == self.live.namespace
+                && alert.alert.run().is_some_and(|run| runs.contains(run))
         });
-        let commands = pending
-            .iter()
-            .map(|it| Command::AlertDone { number: it.number });
+        let commands = pending.iter().map(|alert| Command::AlertDone {
+            number: alert.number,
+        });
         self.live.propose_batch(&Vec::from_iter(commands))
     }
 

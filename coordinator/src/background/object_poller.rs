@@ -184,7 +184,7 @@ impl Poller {
         let pipeline = self
             .driver
             .read(move |state| state.deployments().get(&key).cloned())?;
-        let Some(pipeline) = pipeline.filter(|it| it.paused_by.is_none()) else {
+        let Some(pipeline) = pipeline.filter(|pipeline| pipeline.paused_by.is_none()) else {
             return Ok(());
         };
 
@@ -199,9 +199,12 @@ impl Poller {
         let objects = prefix.list(&self.allowed, |object| {
             let is_settled = prefix
                 .settle_time()
-                .is_none_or(|it| now.since(object.modified) >= it);
+                .is_none_or(|settle_time| now.since(object.modified) >= settle_time);
             let id = id_of(&object);
-            (is_settled && watch.is_new(id)).then(|| pattern.select(&object.path, id))?
+            if !is_settled || !watch.is_new(id) {
+                return None;
+            }
+            pattern.select(&object.path, id)
         })?;
         let key = name.clone();
         let room = self.driver.read(move |state| state.trigger_room(&key))?;

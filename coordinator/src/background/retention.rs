@@ -81,7 +81,7 @@ fn serve(
         let now = roster.map_or_else(|| Some(clock::wall()), Roster::quorum_time);
         let horizon = now
             .zip(retention)
-            .map(|(now, it)| WallTime(now.0.saturating_sub_unsigned(it.0)));
+            .map(|(now, retention)| WallTime(now.0.saturating_sub_unsigned(retention.0)));
         let mut is_any_overdue = false;
         for (namespace, services) in registry.opened() {
             let _span = (!namespace.is_default())
@@ -94,7 +94,10 @@ fn serve(
                 );
             }
 
-            if let Some(now) = now.filter(|_| schedule.is_due() && backend.has_current_history()) {
+            if let Some(now) = now
+                && schedule.is_due()
+                && backend.has_current_history()
+            {
                 if let Some(horizon) = horizon {
                     report("runs", isolated(|| backend.expire_runs(horizon)));
                 }
@@ -106,7 +109,10 @@ fn serve(
             is_any_overdue |= schedule.is_due();
         }
 
-        if let Some(now) = now.filter(|_| output_schedule.is_due() && !is_any_overdue) {
+        if let Some(now) = now
+            && output_schedule.is_due()
+            && !is_any_overdue
+        {
             let horizon = now
                 .minus(OUTPUT_GRACE_PERIOD)
                 .max(horizon.unwrap_or_default());

@@ -134,8 +134,12 @@ impl Tombstone {
             match line.split_once(' ')? {
                 ("namespace", name) => tombstone.namespace = name.parse().ok()?,
                 ("since", time) => tombstone.since = WallTime(time.parse().ok()?),
-                ("attempt", fence) => _ = tombstone.attempts.insert(Fence(fence.parse().ok()?)),
-                ("blob", blob) => _ = tombstone.blobs.insert(Digest::from_hex(blob)?),
+                ("attempt", fence) => {
+                    tombstone.attempts.insert(Fence(fence.parse().ok()?));
+                }
+                ("blob", blob) => {
+                    tombstone.blobs.insert(Digest::from_hex(blob)?);
+                }
                 _ => return None,
             }
         }

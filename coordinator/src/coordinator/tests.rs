@@ -173,13 +173,13 @@ impl TestCoordinator {
 fn is_stored(data_dir: &Path, text: &str) -> bool {
     let files = walkdir::WalkDir::new(data_dir)
         .into_iter()
-        .filter_entry(|it| it.file_name() != "log");
+        .filter_entry(|entry| entry.file_name() != "log");
 
     // Another process reads them: closing the index here would release this process's locks on it.
     let files = files
         .flatten()
-        .filter(|it| it.file_type().is_file())
-        .map(|it| it.into_path());
+        .filter(|entry| entry.file_type().is_file())
+        .map(|entry| entry.into_path());
     let grep = std::process::Command::new("grep")
         .args(["-qsF", text])
         .args(files)
@@ -276,7 +276,7 @@ fn small_segments_are_merged_under_an_open_archive() {
     let names = Vec::from_iter((0..3_000).map(|number| format!("step-{number:020}")));
     let large = cluster.submit_graph(
         "large",
-        stubs(&Vec::from_iter(names.iter().map(|it| &**it))),
+        stubs(&Vec::from_iter(names.iter().map(|name| &**name))),
     );
     let large = large.unwrap();
     while cluster.service.summary(&large).unwrap().status == RunStatus::Running {
@@ -482,8 +482,9 @@ fn an_empty_mount_point_is_not_taken_for_the_store() {
             store.put_marker("m").await,
         ]
     });
-    assert!(writes.iter().all(|it| {
-        it.as_ref()
+    assert!(writes.iter().all(|result| {
+        result
+            .as_ref()
             .is_err_and(|error| error.message.ends_with("not mounted"))
     }));
 

@@ -47,7 +47,7 @@ pub struct CoordinatorArguments {
     /// Address (HOST:PORT) that clients and workers use to reach this coordinator
     ///
     /// Set it if that address does not belong to this machine, for example behind NAT.
-    #[arg(long, value_name = "ADDRESS", value_parser = parse_address, global = true)]
+    #[arg(long, value_name = "ADDRESS", value_parser = Address::parse, global = true)]
     pub advertise: Option<Address>,
     /// Certificate chain (PEM) to present to browsers and https:// clients
     ///
@@ -111,7 +111,7 @@ pub struct CoordinatorArguments {
     /// Comma-separated addresses (HOST:PORT) of all coordinators in the cluster
     ///
     /// Use the same list on every host. Omit it to run a single coordinator.
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = parse_address)]
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = Address::parse)]
     pub members: Vec<Address>,
     /// Elect a new leader after this time without contact with the current leader
     ///
@@ -174,10 +174,10 @@ pub enum CoordinatorAction {
     Join {
         /// Address of an existing coordinator, as the other coordinators reach it (HOST or
         /// HOST:PORT)
-        #[arg(value_name = "ADDRESS", value_parser = parse_address)]
+        #[arg(value_name = "ADDRESS", value_parser = Address::parse)]
         through: Address,
         /// Address that other coordinators use to reach this one [default: this machine's address]
-        #[arg(long = "as", value_name = "ADDRESS", value_parser = parse_address)]
+        #[arg(long = "as", value_name = "ADDRESS", value_parser = Address::parse)]
         own: Option<Address>,
     },
     /// Restore the latest backup of a cluster into an empty --data, as a new cluster
@@ -212,14 +212,32 @@ impl CoordinatorArguments {
     }
 }
 
-fn parse_watched_prefix(text: &str) -> Result<Granted<WatchedPrefix>, String> {
-    Granted::parse(text, WatchedPrefix::parse)
-        .map_err(|error| [error.details, error.help].concat().join("; "))
+#[derive(Debug, thiserror::Error)]
+enum ArgumentError {
+    #[error("{}", advice(.0))]
+    WatchedPrefix(Error),
+    #[error("expected a duration such as 30d, 12h or 90s")]
+    Duration,
+    #[error("expected a duration from 300ms to 10s")]
+    ElectionTimeout,
+    #[error("expected a duration of at least 1s, such as 60s or 5m")]
+    StallTimeout,
+    #[error("expected an address such as 127.0.0.1:7420, localhost:7420 or 0.0.0.0:7420")]
+    ListenAddress,
 }
 
-fn parse_duration(text: &str) -> Result<Span, String> {
-    let span = Span::parse_with_unit(text);
-    span.ok_or_else(|| "expected a duration such as 30d, 12h or 90s".to_owned())
+/// Leaves out the message, since clap names the invalid value itself.
+fn advice(error: &Error) -> String {
+    let lines = [error.details.as_slice(), error.help.as_slice()].concat();
+    lines.join("; ")
+}
+
+fn parse_watched_prefix(text: &str) -> Result<Granted<WatchedPrefix>, ArgumentError> {
+    Granted::parse(text, WatchedPrefix::parse).map_err(ArgumentError::WatchedPrefix)
+}
+
+fn parse_duration(text: &str) -> Result<Span, ArgumentError> {
+    Span::parse_with_unit(text).ok_or(ArgumentError::Duration)
 }
 
 fn parse_state_limit(text: &str) -> Result<u64, &'static str> {
@@ -228,13 +246,13 @@ fn parse_state_limit(text: &str) -> Result<u64, &'static str> {
     bytes.ok_or("expected a size from 1MB to 16GB")
 }
 
-fn parse_run_id(text: &str) -> Result<Granted<RunId>, String> {
-    Granted::parse(text, check_run_id).map_err(|error| error.message)
+fn parse_run_id(text: &str) -> Result<Granted<RunId>, Error> {
+    Granted::parse(text, check_run_id)
 }
 
-fn parse_election_timeout(text: &str) -> Result<Span, String> {
+fn parse_election_timeout(text: &str) -> Result<Span, ArgumentError> {
     let span = Span::parse_with_unit(text).filter(|span| ELECTION_TIMEOUT_RANGE.contains(span));
-    span.ok_or_else(|| "expected a duration from 300ms to 10s".to_owned())
+    span.ok_or(ArgumentError::ElectionTimeout)
 }
 
 fn parse_request_memory(text: &str) -> Result<u64, &'static str> {
@@ -246,13 +264,13 @@ fn parse_request_memory(text: &str) -> Result<u64, &'static str> {
     }
 }
 
-fn parse_stall_timeout(text: &str) -> Result<Span, String> {
+fn parse_stall_timeout(text: &str) -> Result<Span, ArgumentError> {
     let span = Span::parse_with_unit(text).filter(|span| *span >= Span::from_secs(1));
-    span.ok_or_else(|| "expected a duration of at least 1s, such as 60s or 5m".to_owned())
+    span.ok_or(ArgumentError::StallTimeout)
 }
 
 /// Parses a listen address. The port defaults to the standard one, the host to all interfaces.
-fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
+fn parse_listen_address(text: &str) -> Result<SocketAddr, ArgumentError> {
     // A number alone would be read as the four bytes of an address.
     let text = match text.strip_prefix(':').unwrap_or(text) {
         port if port.parse::<u16>().is_ok() => format!("0.0.0.0:{port}"),
@@ -262,11 +280,5 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
         .to_socket_addrs()
         .or_else(|_| (&*text, DEFAULT_PORT).to_socket_addrs());
     let resolved = resolved.ok().and_then(|mut resolved| resolved.next());
-    resolved.ok_or_else(|| {
-        "expected an address such as 127.0.0.1:7420, localhost:7420 or 0.0.0.0:7420".to_owned()
-    })
-}
-
-fn parse_address(text: &str) -> Result<Address, String> {
-    Address::parse(text).map_err(|error| error.message)
+    resolved.ok_or(ArgumentError::ListenAddress)
 }

@@ -56,10 +56,10 @@ impl DataOwner {
         };
 
         let default_owner = || {
-            root.parent()
-                .and_then(owner_of)
-                .or_else(service_user)
-                .filter(|_| is_new)
+            if !is_new {
+                return None;
+            }
+            root.parent().and_then(owner_of).or_else(service_user)
         };
 
         Some(DataOwner {

@@ -181,10 +181,13 @@ impl ClusterMember {
                 .filter(|member| !member.is_leader)
         };
 
-        let next = others().find(|member| member.is_voter && member.is_reachable);
-        let Some(next) = next.filter(|_| self.roster.leader() == LeaderLocation::Local) else {
+        let Some(next) = others().find(|member| member.is_voter && member.is_reachable) else {
             return;
         };
+        if self.roster.leader() != LeaderLocation::Local {
+            return;
+        }
+
         tracing::info!(
             to = next.address.map(tracing::field::display),
             "transferring leadership"

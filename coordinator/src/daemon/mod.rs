@@ -38,7 +38,9 @@ use crate::auth::authorize::Authorizer;
 use crate::auth::leases::restrict_workers;
 use crate::auth::local_token::PublishedToken;
 use crate::auth::members::Members;
+use crate::auth::oidc::IdentityProviders;
 use crate::auth::tls;
+use crate::background::leader_tasks::TaskQueue;
 use crate::background::retention::Sweeper;
 use crate::background::run_sinks::{AlertMode, RunSinks};
 use crate::grpc::access::AccessGrpc;
@@ -46,21 +48,23 @@ use crate::grpc::audit::AuditGrpc;
 use crate::grpc::blobs::NamedStore;
 use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, AcceptedConnection};
-use crate::grpc::leases::worker_streams;
+use crate::grpc::leases::{LeaseGrpc, worker_streams};
 use crate::grpc::login::LoginGrpc;
 use crate::grpc::memory::REQUEST_MEMORY_DEFAULT;
 use crate::grpc::namespaces::NamespaceGrpc;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
+use crate::live_runs::LiveRuns;
 use crate::monitoring::{self, Monitor, Subjects};
 use crate::namespaces::{ClusterResources, NamespaceRegistry};
 use crate::quarantine::Quarantine;
+use crate::raft::backup::Backups;
 use crate::raft::handle::DriverHandle;
 use crate::raft::open::{OpenError, OpenLog};
 use crate::raft::peers::Roster;
 use crate::raft::store::LocalLogStore;
 use crate::worker_logs::WorkerLogs;
-use crate::{Coordinator, CoordinatorConfig, web};
+use crate::{Coordinator, CoordinatorConfig, InitialLog, web};
 
 /// The file with the listen address: the only way to learn a port that the kernel chose.
 const ADDRESS_FILE: &str = "address";
@@ -139,134 +143,242 @@ fn run_daemon(
     // Early, since workers that start at the same time look for the token.
     let local_token = PublishedToken::open(data_dir, address.port())?;
     let runtime = leaked_runtime()?;
-    let (handle, inputs) =
+    let (driver, inputs) =
         DriverHandle::with_quarantine(Quarantine::with_warnings(&arguments.quarantine));
-    let shared = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
-    let store = shared.as_ref().map(|shared| shared.store.clone());
-    let (members, initial_log) =
-        ClusterMember::start(data_dir, arguments, store, &authority, &handle, runtime)?;
-    files::replace(
-        &data_dir.join(ADDRESS_FILE),
-        format!("{address}\n").as_bytes(),
-    )?;
-    let recorder = Recorder::install()?;
-    let output = Arc::new(WorkerLogs::open(&data_dir.join("output"))?);
-    let roster = members.as_ref().map(|members| members.roster.clone());
-    let durable = shared.as_ref().filter(|shared| !shared.store.is_private());
-    let backups = durable.map(|shared| {
-        members::start_backups(&shared.store, data_dir, &handle, runtime, roster.clone())
-    });
-    let backups = backups.transpose()?;
-    let audit_segments = start_audit_archiver(
-        arguments,
-        data_dir,
-        durable,
-        &handle,
-        roster.clone(),
-        runtime,
-    )?;
-    let (transport, leases) = worker_streams(handle.clone());
-    let driver = handle.clone();
-    let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
-        .with_alerts(AlertMode::Cluster {
-            ui_url: Some(ui_url(arguments, address).into()),
-        });
+    let (daemon, initial_log) =
+        Daemon::open(arguments, data_dir, &authority, address, &driver, runtime)?;
+
+    let (transport, leases) = worker_streams(driver.clone());
+    let run_sinks = daemon.run_sinks();
     let (task_sender, tasks) = crossbeam_channel::unbounded();
-    let config = CoordinatorConfig {
-        initial_log,
-        peers: members.as_ref().map(ClusterMember::parts),
-        election_timeout: Some(arguments.elect_after),
-        local_worker: None,
-        lost_after: arguments.lost_after,
-        state_limit: arguments
-            .state_limit
-            .unwrap_or_else(host_memory::default_state_limit),
-        tasks: Box::new(task_sender),
-        run_sinks: run_sinks.clone(),
-    };
-    let coordinator = Coordinator::start(config, (handle, inputs), transport)
+    let config = daemon.coordinator_config(initial_log, Box::new(task_sender), run_sinks.clone());
+    let coordinator = Coordinator::start(config, (driver.clone(), inputs), transport)
         .map_err(|error| spawn_error(&error))?;
-    let live = coordinator.live_runs(output.clone());
-    let resources = ClusterResources {
-        data_dir: data_dir.to_owned(),
-        store: shared,
-        runtime: runtime.handle().clone(),
-        live: live.clone(),
-        roster: roster.clone(),
-        output: output.clone(),
-        backups: backups.clone(),
-        run_sinks,
-        allowed_inputs: arguments.allow_input.clone(),
-        allows_any_input: arguments.allow_any_input,
-    };
+
+    let live = coordinator.live_runs(daemon.output.clone());
+    let resources = daemon.cluster_resources(live.clone(), run_sinks);
     let namespaces = NamespaceRegistry::start(resources, tasks)?;
-    let _sweeper = Sweeper::start(namespaces.clone(), arguments.keep_runs, roster.clone())
+    let _sweeper = Sweeper::start(namespaces.clone(), arguments.keep_runs, daemon.roster())
         .map_err(|error| spawn_error(&error))?;
-    let is_leader = members::is_leader(roster.clone());
-    let member_registry = Members::start(
-        authority.clone(),
-        driver.clone(),
-        is_leader,
-        runtime.handle(),
-    );
-    let subjects = Subjects {
-        driver: driver.clone(),
-        data_dir: data_dir.to_owned(),
-        roster,
-        backups,
-        namespaces: namespaces.clone(),
-    };
-    let monitor = Monitor::start(subjects, recorder, runtime.handle())?;
-    let peers = members
-        .as_ref()
-        .map(|members| (members.roster.clone(), members.network.clone()));
-    let audit = Outbox::start(driver.clone(), peers.clone(), runtime.handle());
-    let status = ClusterGrpc::server(
-        &driver,
-        authority.cluster(),
-        data_dir,
-        peers,
-        monitor.clone(),
-    );
-    let advertised = arguments.advertise.as_ref();
-    let external = external_address(advertised, address);
-    let source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
-    let access_service = AccessGrpc::server(member_registry.clone(), external);
-    let routes = namespaces
-        .routes()
-        .add_service(WorkerGrpc::server(leases, output, audit.clone()))
-        .add_service(NamespaceGrpc::server(live.clone(), namespaces.clone()))
-        .add_service(WorkerAdminGrpc::server(live))
-        .add_service(status)
-        .add_service(LoginGrpc::server(
-            identity_providers,
-            member_registry.clone(),
-        ))
-        .add_service(AuditGrpc::server(driver.clone(), audit_segments))
-        .add_service(access_service);
-    let routes = router(
-        routes,
-        members.as_ref(),
-        coordinator.handle(),
-        advertised,
-        audit.clone(),
-    )?;
-    let authorizer = Authorizer::new(
+    let member_registry = daemon.start_member_registry();
+    let monitor = daemon.start_monitor(namespaces.clone())?;
+
+    let services = Services {
+        namespaces,
+        live,
+        leases,
+        identity_providers,
         member_registry,
-        local_token.token(),
-        arguments.stall_timeout,
-    )
-    .with_request_memory(arguments.request_memory.unwrap_or(REQUEST_MEMORY_DEFAULT));
-    let routes = web::add_routes(routes, source, authority.tokens.url_signer.clone());
-    let routes = authorizer.wrap(routes.merge(monitor.routes()), audit);
-    let tls = tls::acceptor(data_dir, authority, public_certificate)?;
+        monitor,
+    };
+    let routes = daemon.routes(services, &local_token)?;
+    let tls = tls::acceptor(data_dir, authority.clone(), public_certificate)?;
+
+    let members = daemon.members.as_ref();
     report_ready(address, data_dir, members.is_none());
     let served = runtime.block_on(async {
         let accepted = connections::accept(listeners, &tls, driver.access());
         let accepted = accepted.map_err(|error| listen_error(address, &error))?;
-        serve(routes, accepted, &coordinator, members.as_ref()).await
+        serve(routes, accepted, &coordinator, members).await
     });
     shut_down(coordinator).and(served)
+}
+
+/// What a daemon opens before its driver starts, and builds its other parts from.
+struct Daemon<'a> {
+    arguments: &'a CoordinatorArguments,
+    data_dir: &'a Path,
+    authority: &'a Arc<CertificateAuthority>,
+    address: SocketAddr,
+    driver: &'a DriverHandle,
+    runtime: &'a Runtime,
+    store: Option<NamedStore>,
+    /// None for a coordinator without peers.
+    members: Option<ClusterMember>,
+    recorder: Recorder,
+    output: Arc<WorkerLogs>,
+    backups: Option<Arc<Backups>>,
+    audit_segments: AuditSegments,
+}
+
+/// The parts that answer calls.
+struct Services {
+    namespaces: Arc<NamespaceRegistry>,
+    live: LiveRuns,
+    leases: Arc<LeaseGrpc>,
+    identity_providers: IdentityProviders,
+    member_registry: Arc<Members>,
+    monitor: Arc<Monitor>,
+}
+
+impl<'a> Daemon<'a> {
+    fn open(
+        arguments: &'a CoordinatorArguments,
+        data_dir: &'a Path,
+        authority: &'a Arc<CertificateAuthority>,
+        address: SocketAddr,
+        driver: &'a DriverHandle,
+        runtime: &'a Runtime,
+    ) -> Result<(Self, InitialLog), Error> {
+        let store = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
+        let shared = store.as_ref().map(|named| named.store.clone());
+        let (members, initial_log) =
+            ClusterMember::start(data_dir, arguments, shared, authority, driver, runtime)?;
+        files::replace(
+            &data_dir.join(ADDRESS_FILE),
+            format!("{address}\n").as_bytes(),
+        )?;
+        let recorder = Recorder::install()?;
+        let output = Arc::new(WorkerLogs::open(&data_dir.join("output"))?);
+
+        let roster = members.as_ref().map(|members| members.roster.clone());
+        let durable = store.as_ref().filter(|named| !named.store.is_private());
+        let backups = durable
+            .map(|named| {
+                members::start_backups(&named.store, data_dir, driver, runtime, roster.clone())
+            })
+            .transpose()?;
+        let audit_segments =
+            start_audit_archiver(arguments, data_dir, durable, driver, roster, runtime)?;
+
+        let daemon = Daemon {
+            arguments,
+            data_dir,
+            authority,
+            address,
+            driver,
+            runtime,
+            store,
+            members,
+            recorder,
+            output,
+            backups,
+            audit_segments,
+        };
+        Ok((daemon, initial_log))
+    }
+
+    fn roster(&self) -> Option<Arc<Roster>> {
+        self.members.as_ref().map(|members| members.roster.clone())
+    }
+
+    fn run_sinks(&self) -> RunSinks {
+        let destinations = self.arguments.destinations.clone();
+        let quarantine = self.driver.quarantine().clone();
+        RunSinks::new(destinations, quarantine).with_alerts(AlertMode::Cluster {
+            ui_url: Some(ui_url(self.arguments, self.address).into()),
+        })
+    }
+
+    fn coordinator_config(
+        &self,
+        initial_log: InitialLog,
+        tasks: Box<dyn TaskQueue>,
+        run_sinks: RunSinks,
+    ) -> CoordinatorConfig {
+        let arguments = self.arguments;
+        CoordinatorConfig {
+            initial_log,
+            peers: self.members.as_ref().map(ClusterMember::parts),
+            election_timeout: Some(arguments.elect_after),
+            local_worker: None,
+            lost_after: arguments.lost_after,
+            state_limit: arguments
+                .state_limit
+                .unwrap_or_else(host_memory::default_state_limit),
+            tasks,
+            run_sinks,
+        }
+    }
+
+    fn cluster_resources(&self, live: LiveRuns, run_sinks: RunSinks) -> ClusterResources {
+        ClusterResources {
+            data_dir: self.data_dir.to_owned(),
+            store: self.store.clone(),
+            runtime: self.runtime.handle().clone(),
+            live,
+            roster: self.roster(),
+            output: self.output.clone(),
+            backups: self.backups.clone(),
+            run_sinks,
+            allowed_inputs: self.arguments.allow_input.clone(),
+            allows_any_input: self.arguments.allow_any_input,
+        }
+    }
+
+    fn start_member_registry(&self) -> Arc<Members> {
+        Members::start(
+            self.authority.clone(),
+            self.driver.clone(),
+            is_leader(self.roster()),
+            self.runtime.handle(),
+        )
+    }
+
+    fn start_monitor(&self, namespaces: Arc<NamespaceRegistry>) -> Result<Arc<Monitor>, Error> {
+        let subjects = Subjects {
+            driver: self.driver.clone(),
+            data_dir: self.data_dir.to_owned(),
+            roster: self.roster(),
+            backups: self.backups.clone(),
+            namespaces,
+        };
+        Monitor::start(subjects, self.recorder.clone(), self.runtime.handle())
+    }
+
+    /// Everything that the port serves, behind the authorizer.
+    fn routes(&self, services: Services, local_token: &PublishedToken) -> Result<Routes, Error> {
+        let Services {
+            namespaces,
+            live,
+            leases,
+            identity_providers,
+            member_registry,
+            monitor,
+        } = services;
+        let Daemon {
+            arguments, driver, ..
+        } = *self;
+        let members = self.members.as_ref();
+        let peers = members.map(|members| (members.roster.clone(), members.network.clone()));
+        let audit = Outbox::start(driver.clone(), peers.clone(), self.runtime.handle());
+
+        let cluster = self.authority.cluster();
+        let status = ClusterGrpc::server(driver, cluster, self.data_dir, peers, monitor.clone());
+        let advertised = arguments.advertise.as_ref();
+        let external = external_address(advertised, self.address);
+        let source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
+        let routes = namespaces
+            .routes()
+            .add_service(WorkerGrpc::server(
+                leases,
+                self.output.clone(),
+                audit.clone(),
+            ))
+            .add_service(NamespaceGrpc::server(live.clone(), namespaces.clone()))
+            .add_service(WorkerAdminGrpc::server(live))
+            .add_service(status)
+            .add_service(LoginGrpc::server(
+                identity_providers,
+                member_registry.clone(),
+            ))
+            .add_service(AuditGrpc::server(
+                driver.clone(),
+                self.audit_segments.clone(),
+            ))
+            .add_service(AccessGrpc::server(member_registry.clone(), external));
+        let routes = router(routes, members, driver, advertised, audit.clone())?;
+
+        let request_memory = arguments.request_memory.unwrap_or(REQUEST_MEMORY_DEFAULT);
+        let authorizer = Authorizer::new(
+            member_registry,
+            local_token.token(),
+            arguments.stall_timeout,
+        )
+        .with_request_memory(request_memory);
+        let routes = web::add_routes(routes, source, self.authority.tokens.url_signer.clone());
+        Ok(authorizer.wrap(routes.merge(monitor.routes()), audit))
+    }
 }
 
 /// Adds the public methods, and for one of several coordinators the methods of its peers.

@@ -142,8 +142,8 @@ fn deferred_positions(data_dir: &Path) -> Result<Option<HistoryPositions>, Error
         ))
     };
 
-    Ok(bytes.map(|it| {
-        String::from_utf8_lossy(&it)
+    Ok(bytes.map(|bytes| {
+        String::from_utf8_lossy(&bytes)
             .lines()
             .filter_map(parse)
             .collect()
@@ -163,7 +163,9 @@ pub fn reconcile_with_store(
         return Ok(());
     };
 
-    if let Some(store) = store.filter(|_| !LocalLogStore::is_uninitialized(&log)) {
+    if let Some(store) = store
+        && !LocalLogStore::is_uninitialized(&log)
+    {
         let old_log = data_dir.join(format!("log-uncompared-{}", clock::wall().0));
         let restored =
             restore::from_survivor(&log, &old_log, &finished_runs(store, runtime, since))?;
@@ -185,8 +187,11 @@ pub fn protect_backups(
     data_dir: &Path,
     runtime: &Runtime,
 ) -> Result<(), Error> {
-    let store = store.filter(|_| LocalLogStore::is_uninitialized(&data_dir.join("log")));
     let Some(store) = store else { return Ok(()) };
+    if !LocalLogStore::is_uninitialized(&data_dir.join("log")) {
+        return Ok(());
+    }
+
     let found = runtime.block_on(backup::unrestored(store))?;
     found.map_or(
         Ok(()),

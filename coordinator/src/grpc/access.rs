@@ -156,7 +156,7 @@ impl AccessService for AccessGrpc {
                 .view()
                 .members
                 .find(&request.member)
-                .map(|it| roles(it, &by));
+                .map(|member| roles(member, &by));
             Ok(v1::SetRoleResponse {
                 roles: roles.unwrap_or_default(),
             })
@@ -298,10 +298,10 @@ fn list(table: &MemberTable, admin: &Administrator, now: WallTime) -> Vec<v1::Me
         tokens.entry(token.member).or_default().push(token);
     }
     let summary = |member: &MemberRow| {
-        let mut tokens = tokens
-            .remove(&member.id)
-            .filter(|_| admin.manages(member))
-            .unwrap_or_default();
+        let mut tokens = match tokens.remove(&member.id) {
+            Some(tokens) if admin.manages(member) => tokens,
+            _ => Vec::new(),
+        };
         tokens.sort_by_key(|token| token.expires_at);
         let (kind, labels) = match &member.kind {
             MemberKind::User => ("user", None),
@@ -338,7 +338,7 @@ fn list(table: &MemberTable, admin: &Administrator, now: WallTime) -> Vec<v1::Me
 
     let mut members: Vec<_> = table
         .members()
-        .filter(|it| admin.sees(it))
+        .filter(|member| admin.sees(member))
         .map(summary)
         .collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));

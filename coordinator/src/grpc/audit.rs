@@ -78,8 +78,10 @@ impl AuditService for AuditGrpc {
             .take(page_size)
             .map(message)
             .collect();
-        let last = records.last().filter(|_| has_more);
-        let next_page_token = last.map(|record| record.id.clone()).unwrap_or_default();
+        let next_page_token = match records.last() {
+            Some(last) if has_more => last.id.clone(),
+            _ => String::new(),
+        };
         Ok(Response::new(v1::ListAuditRecordsResponse {
             records,
             next_page_token,
@@ -105,7 +107,7 @@ fn may_read(caller: &Caller, record: &AuditRecord) -> bool {
     let role = record
         .namespace
         .as_ref()
-        .map_or(caller.cluster_role(), |it| caller.role_in(it));
+        .map_or(caller.cluster_role(), |namespace| caller.role_in(namespace));
     role == Some(Role::Admin)
 }
 

@@ -275,7 +275,7 @@ impl BlobSource for ClusterBlobs {
         let missing: Vec<Digest> = blobs
             .iter()
             .copied()
-            .filter(|it| !self.store.contains(*it))
+            .filter(|blob| !self.store.contains(*blob))
             .collect();
         if missing.is_empty() {
             Ok(())

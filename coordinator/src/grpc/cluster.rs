@@ -76,7 +76,7 @@ impl ClusterGrpc {
         let peers = roster
             .members()
             .into_iter()
-            .filter(|it| it.replica != roster.local_id());
+            .filter(|member| member.replica != roster.local_id());
         let mut calls = JoinSet::new();
         for address in peers
             .filter(|peer| peer.is_reachable)
@@ -321,7 +321,7 @@ fn status(state: &State, caller: &Caller) -> v1::GetStatusResponse {
     let visible: Vec<_> = state
         .namespaces()
         .names()
-        .filter(|it| caller.reaches(it))
+        .filter(|namespace| caller.reaches(namespace))
         .collect();
     let runs = state
         .runs()
@@ -331,10 +331,11 @@ fn status(state: &State, caller: &Caller) -> v1::GetStatusResponse {
         live_run_count: runs.count() as u64,
         ..v1::GetStatusResponse::default()
     };
-    for worker in state
-        .workers()
-        .filter(|worker| visible.iter().any(|it| worker.namespaces.contains(it)))
-    {
+    for worker in state.workers().filter(|worker| {
+        visible
+            .iter()
+            .any(|namespace| worker.namespaces.contains(namespace))
+    }) {
         status.ready_worker_count += u32::from(worker.ready_session.is_some());
         status.disconnected_worker_count += u32::from(worker.suspended_since.is_some());
         status.lease_count += u64::from(worker.leases);

@@ -110,7 +110,8 @@ enum Route {
 async fn send(mut leader: Channel, request: Request, hops: usize) -> Result<Response, Error> {
     let (parts, body) = request.into_parts();
     let mut request = axum::http::Request::new(tonic::body::Body::new(body));
-    (*request.method_mut(), *request.uri_mut()) = (parts.method, parts.uri);
+    *request.method_mut() = parts.method;
+    *request.uri_mut() = parts.uri;
     *request.headers_mut() = parts.headers;
     request.headers_mut().remove(header::AUTHORIZATION);
     describe_origin(&parts.extensions, request.headers_mut());

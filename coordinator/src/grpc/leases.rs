@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn a_worker_claims_no_more_than_its_token_allows() {
         let set =
-            |names: &[&str]| NamespaceSet::named_or_all(names.iter().flat_map(|it| it.parse()));
+            |names: &[&str]| NamespaceSet::named_or_all(names.iter().flat_map(|name| name.parse()));
         let label = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         let bounds = WorkerBounds {
             namespaces: set(&["etl", "ml"]),

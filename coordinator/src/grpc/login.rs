@@ -125,7 +125,8 @@ impl LoginService for LoginGrpc {
         &self,
         _: Request<v1::StartDeviceLoginRequest>,
     ) -> Result<Response<v1::StartDeviceLoginResponse>, Status> {
-        let started = self.with_providers(|it| async move { it.for_users()?.start_device().await });
+        let started = self
+            .with_providers(|providers| async move { providers.for_users()?.start_device().await });
         started.await.map(Response::new)
     }
 
@@ -134,8 +135,9 @@ impl LoginService for LoginGrpc {
         request: Request<v1::StartBrowserLoginRequest>,
     ) -> Result<Response<v1::StartBrowserLoginResponse>, Status> {
         let login = request.into_inner();
-        let url =
-            self.with_providers(|it| async move { it.for_users()?.start_browser(&login).await });
+        let url = self.with_providers(|providers| async move {
+            providers.for_users()?.start_browser(&login).await
+        });
         Ok(Response::new(v1::StartBrowserLoginResponse {
             authorization_url: url.await?.into(),
         }))
@@ -152,9 +154,9 @@ impl LoginService for LoginGrpc {
             .await?
         {
             LoginOutcome::Pending(pending) => Outcome::Pending(pending),
-            LoginOutcome::Verified(identity) => {
-                Outcome::Session(blocking(&self.members, |it| start_session(it, identity)).await?)
-            }
+            LoginOutcome::Verified(identity) => Outcome::Session(
+                blocking(&self.members, |members| start_session(members, identity)).await?,
+            ),
         };
 
         Ok(Response::new(v1::LoginResponse {

@@ -66,7 +66,7 @@ impl NamespaceService for NamespaceGrpc {
         let all = blocking(&self.live, move |live| live.read_workers(read)).await?;
         let visible = all
             .into_iter()
-            .filter_map(|it| Some(summary(caller.role_in(&it.namespace)?, it)));
+            .filter_map(|info| Some(summary(caller.role_in(&info.namespace)?, info)));
         Ok(Response::new(v1::ListNamespacesResponse {
             namespaces: visible.collect(),
         }))

@@ -51,22 +51,26 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::ListPipelinesRequest>,
     ) -> Result<Response<v1::ListPipelinesResponse>, Status> {
-        self.call(request, |it, request, _| it.list(request)).await
+        self.call(request, |pipelines, request, _| pipelines.list(request))
+            .await
     }
 
     async fn get_pipeline(
         &self,
         request: Request<v1::GetPipelineRequest>,
     ) -> Result<Response<v1::GetPipelineResponse>, Status> {
-        self.call(request, |it, request, _| it.get(&request)).await
+        self.call(request, |pipelines, request, _| pipelines.get(&request))
+            .await
     }
 
     async fn diff_pipeline_versions(
         &self,
         request: Request<v1::DiffPipelineVersionsRequest>,
     ) -> Result<Response<v1::DiffPipelineVersionsResponse>, Status> {
-        self.call(request, |it, request, _| it.diff_versions(&request))
-            .await
+        self.call(request, |pipelines, request, _| {
+            pipelines.diff_versions(&request)
+        })
+        .await
     }
 
     async fn start_pipeline(
@@ -80,8 +84,8 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::PausePipelineRequest>,
     ) -> Result<Response<v1::PausePipelineResponse>, Status> {
-        self.call(request, |it, request, caller| {
-            let pipeline = it.pause(&request.name, request.paused.then_some(caller))?;
+        self.call(request, |pipelines, request, caller| {
+            let pipeline = pipelines.pause(&request.name, request.paused.then_some(caller))?;
             Ok(v1::PausePipelineResponse {
                 pipeline: Some(pipeline),
             })
@@ -93,24 +97,28 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::RollBackPipelineRequest>,
     ) -> Result<Response<v1::RollBackPipelineResponse>, Status> {
-        self.call(request, |it, request, _| it.roll_back(&request))
-            .await
+        self.call(request, |pipelines, request, _| {
+            pipelines.roll_back(&request)
+        })
+        .await
     }
 
     async fn remove_pipeline(
         &self,
         request: Request<v1::RemovePipelineRequest>,
     ) -> Result<Response<v1::RemovePipelineResponse>, Status> {
-        self.call(request, |it, request, _| it.remove(&request.name))
-            .await
+        self.call(request, |pipelines, request, _| {
+            pipelines.remove(&request.name)
+        })
+        .await
     }
 
     async fn create_backfill(
         &self,
         request: Request<v1::CreateBackfillRequest>,
     ) -> Result<Response<v1::CreateBackfillResponse>, Status> {
-        self.call(request, |it, request, caller| {
-            it.create_backfill(&request, caller)
+        self.call(request, |pipelines, request, caller| {
+            pipelines.create_backfill(&request, caller)
         })
         .await
     }
@@ -119,9 +127,9 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::ListBackfillsRequest>,
     ) -> Result<Response<v1::ListBackfillsResponse>, Status> {
-        self.call(request, |it, request, _| {
+        self.call(request, |pipelines, request, _| {
             Ok(v1::ListBackfillsResponse {
-                backfills: it.list_backfills(&request.pipeline)?,
+                backfills: pipelines.list_backfills(&request.pipeline)?,
             })
         })
         .await
@@ -131,8 +139,8 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::UpdateBackfillRequest>,
     ) -> Result<Response<v1::UpdateBackfillResponse>, Status> {
-        self.call(request, |it, request, _| {
-            let backfill = it.update_backfill(request.id, request.state())?;
+        self.call(request, |pipelines, request, _| {
+            let backfill = pipelines.update_backfill(request.id, request.state())?;
             Ok(v1::UpdateBackfillResponse {
                 backfill: Some(backfill),
             })

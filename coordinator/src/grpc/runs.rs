@@ -456,7 +456,7 @@ impl run_service_server::RunService for RunGrpc {
         let role = request
             .extensions()
             .get::<Namespace>()
-            .and_then(|it| caller.role_in(it));
+            .and_then(|namespace| caller.role_in(namespace));
         let v1::ApproveStepRequest {
             run_id,
             path,

@@ -258,14 +258,12 @@ impl HttpBody for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         let state = lock(&self.call.response);
-        let exact = state
-            .body
-            .size_hint()
-            .exact()
-            .filter(|_| self.call.abort_status.get().is_none());
-        exact.map_or_else(SizeHint::new, |bytes| {
-            SizeHint::with_exact(bytes + state.pending.len() as u64)
-        })
+        match state.body.size_hint().exact() {
+            Some(bytes) if self.call.abort_status.get().is_none() => {
+                SizeHint::with_exact(bytes + state.pending.len() as u64)
+            }
+            _ => SizeHint::new(),
+        }
     }
 }
 

@@ -71,7 +71,7 @@ impl LiveRuns {
             let visible: Vec<_> = state
                 .namespaces()
                 .names()
-                .filter(|it| is_visible(it))
+                .filter(|namespace| is_visible(namespace))
                 .collect();
             let members = state.workers().filter(|worker| !worker.is_removed);
             members
@@ -107,7 +107,7 @@ impl WorkerAdminService for WorkerAdminGrpc {
         let list = move |state: &State, _| {
             let demand = state.demand_by(group_by_time_limit).into_iter();
             demand
-                .filter(|it| caller.role_in(&it.namespace).is_some())
+                .filter(|queued| caller.role_in(&queued.namespace).is_some())
                 .map(queued_steps)
                 .collect()
         };
@@ -174,12 +174,12 @@ fn summary_within(
 ) -> Option<v1::WorkerSummary> {
     let served: Vec<_> = visible
         .iter()
-        .filter(|it| worker.namespaces.contains(it))
+        .filter(|namespace| worker.namespaces.contains(namespace))
         .collect();
     let label = |(key, value): &(String, String)| {
         let value = served
             .iter()
-            .find_map(|it| SecretLocation::label_in(it, key, value))?;
+            .find_map(|namespace| SecretLocation::label_in(namespace, key, value))?;
         Some(v1::Label {
             key: key.clone(),
             value: value.to_owned(),

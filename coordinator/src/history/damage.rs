@@ -54,7 +54,9 @@ impl DamagedSegments {
                 continue;
             }
             match store.verify(&segment) {
-                Ok(()) => _ = self.findings().remove(&segment),
+                Ok(()) => {
+                    self.findings().remove(&segment);
+                }
                 Err(error) if error.code == Code::Damaged => {
                     let message = format!("{}: {}", store.describe(&segment), error.message);
                     let next_verification = Instant::now() + VERIFICATION_INTERVAL;
@@ -65,7 +67,7 @@ impl DamagedSegments {
                     if self
                         .findings()
                         .insert(segment, finding)
-                        .and_then(|it| it.message)
+                        .and_then(|previous| previous.message)
                         .is_none()
                     {
                         tracing::error!("a finished run cannot be read: {message}");

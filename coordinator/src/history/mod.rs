@@ -254,7 +254,7 @@ impl ClusterHistory {
     pub fn read_body(&self, key: &BodyKey) -> Result<Option<Vec<u8>>, Error> {
         let location = self.index().locate(key)?;
         location
-            .map(|it| self.read(key, &it, 0..it.range.end - it.range.start))
+            .map(|location| self.read(key, &location, 0..location.range.end - location.range.start))
             .transpose()
     }
 
@@ -401,7 +401,7 @@ impl RunHistory for ClusterHistory {
             Ok(self
                 .index()
                 .locate(&key)?
-                .map_or(0, |it| it.range.end - it.range.start))
+                .map_or(0, |location| location.range.end - location.range.start))
         };
         self.generations(run)?.into_iter().map(bytes).sum()
     }

@@ -209,11 +209,13 @@ impl LogReader for RunOutputReader {
             .partition_point(|(fence, _)| *fence < location.fence);
         for (_, range) in entry.chunks[first..]
             .iter()
-            .take_while(|it| it.0 == location.fence)
+            .take_while(|(fence, _)| *fence == location.fence)
         {
             let opened = chunk::open_first(&entry.bytes[range.clone()]);
             let (_, records, _) = opened.map_err(|error| self.damaged(&entry.key, &error))?;
-            records.for_each(&mut *visit);
+            for record in records {
+                visit(record);
+            }
         }
         Ok(())
     }

@@ -135,7 +135,7 @@ impl SegmentStore {
         let read = self.sequential_reader(segment);
         self.contents(segment)?
             .iter()
-            .try_for_each(|it| read_verified(it, &read, |_| Ok(())))
+            .try_for_each(|entry| read_verified(entry, &read, |_| Ok(())))
     }
 
     /// The contents of a few segments, in their order.

@@ -133,7 +133,7 @@ impl Rounds {
             Ok(unreadable) => {
                 for segment in unreadable
                     .iter()
-                    .filter(|it| !status.unreadable.contains(it))
+                    .filter(|segment| !status.unreadable.contains(segment))
                 {
                     tracing::error!("some finished runs cannot be read: {}", segment.message);
                 }

@@ -394,11 +394,16 @@ fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
     let index = match status {
         NodeStatus::Leased => record.attempts.last().map(|last| last.grant_index),
         _ if is_retry => record.attempt(number).map(|failed| failed.record_index),
-        _ => record.end_index.filter(|_| status.has_ended()),
+        _ if status.has_ended() => record.end_index,
+        _ => None,
     };
 
     let has_failed = is_retry || *status == NodeStatus::Failed;
-    let item = has_failed.then(|| view.item(*section, indices)).flatten();
+    let item = if has_failed {
+        view.item(*section, indices)
+    } else {
+        None
+    };
     Some(StepChange {
         index: index.unwrap_or_default(),
         at,

@@ -145,7 +145,8 @@ impl LiveRuns {
                 continue;
             };
 
-            let lookup = history.map(|it| it.lookup(&submission.run, submission.is_id_generated));
+            let lookup =
+                history.map(|history| history.lookup(&submission.run, submission.is_id_generated));
             let submit = SubmitRun {
                 request: submission.request,
                 run: submission.run.clone(),
@@ -217,7 +218,7 @@ impl LiveRuns {
             let members = || {
                 state
                     .workers()
-                    .filter(|it| !it.is_removed && it.namespaces.contains(&namespace))
+                    .filter(|worker| !worker.is_removed && worker.namespaces.contains(&namespace))
             };
 
             let run = state.within(&namespace).find_run(&id);
@@ -469,7 +470,9 @@ impl RunAccess for LiveRuns {
         let (path, reasons, now) = reasons.ok_or_else(|| no_such_run(run))?;
         let with_quarantine = |mut reasons: Vec<Explanation>| {
             let is_found = path.is_none() || !reasons.is_empty();
-            reasons.splice(..0, self.quarantine_reason(run).filter(|_| is_found));
+            if is_found && let Some(reason) = self.quarantine_reason(run) {
+                reasons.insert(0, reason);
+            }
             reasons
         };
 

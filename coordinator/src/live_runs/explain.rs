@@ -159,7 +159,7 @@ fn format_quota_amount(resource: QuotaResource, amount: u64) -> String {
 
 fn quota_message(quota: &QuotaUsage) -> String {
     let [needed, limit] =
-        [quota.needed, quota.limit].map(|it| format_quota_amount(quota.resource, it));
+        [quota.needed, quota.limit].map(|amount| format_quota_amount(quota.resource, amount));
     let namespace = &quota.namespace;
     if quota.is_too_small() {
         format!("needs {needed}, but namespace {namespace} has a quota of {limit}")
@@ -182,7 +182,7 @@ fn quota_details(quota: &QuotaUsage) -> Vec<String> {
     }
 
     let [used, needed, reserved] = [quota.used, quota.needed, quota.reserved]
-        .map(|it| format_quota_amount(quota.resource, it));
+        .map(|amount| format_quota_amount(quota.resource, amount));
     let mut details = vec![format!("{used} in use, and the step needs {needed}")];
     if quota.reserved > 0 {
         details.push(format!(
@@ -215,35 +215,39 @@ fn render_reason(
         };
     }
 
-    let details = match &reason {
-        WaitReason::Unschedulable { workers, .. } => {
-            let mut details: Vec<String> = workers
-                .iter()
-                .map(|(name, obstacle)| format!("{name}: {}", unschedulable_message(obstacle, now)))
-                .collect();
-            let lacks_secret = |obstacle: &UnschedulableReason| match obstacle {
-                UnschedulableReason::LabelMismatch { key, .. } => {
-                    SecretLocation::from_label(key).is_some()
-                }
-                _ => false,
-            };
+    let details = reason_details(&reason, now, liveness, holders);
+    let approval = match &reason {
+        WaitReason::Approval { prompt, .. } => Some(prompt.clone()),
+        _ => None,
+    };
+    let message = match liveness {
+        Liveness::Live => reason_message(reason, now),
+        Liveness::Interrupted => interrupted_message(reason, now),
+    };
 
-            // A worker that lacks a secret has already been given instructions.
-            let is_unfixable =
-                |obstacle: &UnschedulableReason| obstacle.is_permanent() && !lacks_secret(obstacle);
-            if !workers.is_empty() && workers.iter().all(|(_, obstacle)| is_unfixable(obstacle)) {
-                details.push(
-                    "add a suitable worker, or lower the requirements and start a new run"
-                        .to_owned(),
-                );
-            }
-            details
-        }
+    Explanation {
+        path,
+        message,
+        details,
+        awaiting_approval: approval.is_some(),
+        approval,
+    }
+}
+
+fn reason_details(
+    reason: &WaitReason,
+    now: LogTime,
+    liveness: Liveness,
+    holders: LockHolders<'_>,
+) -> Vec<String> {
+    match reason {
+        WaitReason::Unschedulable { workers, .. } => unschedulable_details(workers, now),
         WaitReason::Pool {
             pool, occupancy, ..
         } if liveness == Liveness::Live => {
             // The files of the locks know the trials of other coordinators too.
-            let shared = (holders.of_pool)(pool).filter(|it| it.used > 0 || occupancy.is_none());
+            let shared =
+                (holders.of_pool)(pool).filter(|shared| shared.used > 0 || occupancy.is_none());
             match (&shared, occupancy) {
                 // In a directory, an undefined pool is unlimited.
                 (Some(shared), _) if shared.size.is_none() => Vec::new(),
@@ -256,20 +260,16 @@ fn render_reason(
             suspended_since: Some(since),
             ..
         } if liveness == Liveness::Live => {
-            vec![format!(
-                "no contact with {worker} for {}",
-                format_seconds_between(now, *since)
-            )]
+            let silence = format_seconds_between(now, *since);
+            vec![format!("no contact with {worker} for {silence}")]
         }
         WaitReason::Running {
             worker,
             local_input_bytes: bytes @ 1..,
             ..
         } if liveness == Liveness::Live => {
-            vec![format!(
-                "{worker} already had {} of the input files",
-                display::format_bytes(*bytes)
-            )]
+            let size = display::format_bytes(*bytes);
+            vec![format!("{worker} already had {size} of the input files")]
         }
         WaitReason::Quota(quota) => quota_details(quota),
         WaitReason::MaxRuns { active, ahead, .. } | WaitReason::RunQuota { active, ahead, .. } => {
@@ -282,52 +282,58 @@ fn render_reason(
                 .collect()
         }
         _ => Vec::new(),
+    }
+}
+
+fn unschedulable_details(workers: &[(Arc<str>, UnschedulableReason)], now: LogTime) -> Vec<String> {
+    let mut details: Vec<String> = workers
+        .iter()
+        .map(|(name, obstacle)| format!("{name}: {}", unschedulable_message(obstacle, now)))
+        .collect();
+    let lacks_secret = |obstacle: &UnschedulableReason| match obstacle {
+        UnschedulableReason::LabelMismatch { key, .. } => SecretLocation::from_label(key).is_some(),
+        _ => false,
     };
 
-    let approval = match &reason {
-        WaitReason::Approval { prompt, .. } => Some(prompt.clone()),
-        _ => None,
-    };
-    let message = match reason {
+    // A worker that lacks a secret has already been given instructions.
+    let is_unfixable =
+        |obstacle: &UnschedulableReason| obstacle.is_permanent() && !lacks_secret(obstacle);
+    if !workers.is_empty() && workers.iter().all(|(_, obstacle)| is_unfixable(obstacle)) {
+        details.push(
+            "add a suitable worker, or lower the requirements and start a new run".to_owned(),
+        );
+    }
+    details
+}
+
+/// Like [`reason_message`], for a run whose attempts are no longer running.
+fn interrupted_message(reason: WaitReason, now: LogTime) -> String {
+    match reason {
         WaitReason::Running {
             attempt,
             has_started: true,
             is_non_idempotent: true,
             ..
-        } if liveness == Liveness::Interrupted => {
-            format!(
-                "attempt {attempt} was interrupted and must not run twice; it will fail when the \
-                 run resumes"
-            )
-        }
+        } => format!(
+            "attempt {attempt} was interrupted and must not run twice; it will fail when the run \
+             resumes"
+        ),
         WaitReason::Running {
             attempt,
             has_started: true,
             ..
-        } if liveness == Liveness::Interrupted => {
-            format!("attempt {attempt} was interrupted; it will restart when the run resumes")
-        }
+        } => format!("attempt {attempt} was interrupted; it will restart when the run resumes"),
         WaitReason::Upstream {
             step,
             status: NodeStatus::Leased,
-        } if liveness == Liveness::Interrupted => {
+        } => {
             let step = format_step_path(&step);
             format!("waiting for {step} (interrupted)")
         }
-        WaitReason::Running { attempt, .. } | WaitReason::Pool { attempt, .. }
-            if liveness == Liveness::Interrupted =>
-        {
+        WaitReason::Running { attempt, .. } | WaitReason::Pool { attempt, .. } => {
             format!("attempt {attempt} will start when the run resumes")
         }
         reason => reason_message(reason, now),
-    };
-
-    Explanation {
-        path,
-        message,
-        details,
-        awaiting_approval: approval.is_some(),
-        approval,
     }
 }
 

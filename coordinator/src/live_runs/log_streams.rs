@@ -227,8 +227,11 @@ impl LogFollower {
             })?;
             for (node, has_frame_ended) in changed.ok_or_else(|| no_such_run(&self.run))? {
                 // Frames have no events: the end of a frame shows in that of its last step.
-                let frame = node.path.rsplit_once('.').filter(|_| has_frame_ended);
-                if self.ends_stream(frame.map_or(&*node.path, |(frame, _)| frame), node.status) {
+                let path: &str = match node.path.rsplit_once('.') {
+                    Some((frame, _)) if has_frame_ended => frame,
+                    _ => &node.path,
+                };
+                if self.ends_stream(path, node.status) {
                     // Events of the steps inside may still be on their way.
                     return Ok(self.reload()?);
                 }
@@ -240,12 +243,10 @@ impl LogFollower {
 
     /// Whether this is the end of the followed step, or of something that encloses it.
     fn ends_stream(&self, path: &str, status: NodeStatus) -> bool {
-        let followed = self
-            .query
-            .path
-            .as_ref()
-            .filter(|_| self.query.stop_at_step_end);
-        status.has_ended() && followed.is_some_and(|followed| is_inside(followed, path))
+        let followed = self.query.path.as_ref();
+        self.query.stop_at_step_end
+            && status.has_ended()
+            && followed.is_some_and(|followed| is_inside(followed, path))
     }
 
     fn add(&mut self, node: &NodeRecord) {
@@ -294,7 +295,10 @@ impl LogFollower {
         let mut merge = LogMerger::new(&self.fragments);
         for (key, open) in in_order {
             let polled = poll_attempt(&self.live, &self.query, &mut merge, &key.0, open);
-            match polled.inspect_err(|_| _ = merge.flush())? {
+            if polled.is_err() {
+                merge.flush();
+            }
+            match polled? {
                 PollResult::NewOutput => has_new_output = true,
                 PollResult::Idle => {}
                 PollResult::Ending => is_ending = true,
@@ -325,8 +329,7 @@ fn poll_attempt(
         attempt,
         bytes_sent,
     } = open;
-    let is_running = attempt.status == AttemptStatus::Running;
-    let Some(location) = attempt.log.filter(|_| is_running) else {
+    let (AttemptStatus::Running, Some(location)) = (&attempt.status, attempt.log) else {
         let mut send = |fragment| merge.push(fragment);
         return if logs::send_attempt(&*live.logs, query, path, attempt, *bytes_sent, &mut send)? {
             Ok(PollResult::Finished)

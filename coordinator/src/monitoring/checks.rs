@@ -84,7 +84,9 @@ impl Observation {
             self.backup_age
                 .map(|age| BACKUP.with_error(backup_error(age))),
         );
-        if let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_leader) {
+        if self.is_leader
+            && let Some(cluster) = &self.cluster
+        {
             results.push(ARCHIVE.with_error(backlog_error(cluster.backlog, self.now)));
             results.push(WORKERS.with_error(workers_error(&cluster.workers)));
         }
@@ -121,7 +123,7 @@ impl PeerFacts {
         PeerFacts {
             is_voter: members
                 .iter()
-                .any(|it| it.replica == roster.local_id() && it.is_voter),
+                .any(|member| member.replica == roster.local_id() && member.is_voter),
             members,
             is_removed: roster.is_removed(),
             unrestored_backup: roster.unrestored_backup(),
@@ -297,7 +299,10 @@ mod tests {
     #[test]
     fn each_fault_fails_its_own_check() {
         assert_eq!(failures(|_, _| {}), [""; 0]);
-        assert_eq!(failures(|it, _| it.cluster = None), ["leader"]);
+        assert_eq!(
+            failures(|observation, _| observation.cluster = None),
+            ["leader"]
+        );
         assert_eq!(failures(|_, peers| peers.is_voter = false), ["membership"]);
         assert_eq!(failures(|_, peers| peers.is_removed = true), ["membership"]);
         assert_eq!(
@@ -335,8 +340,11 @@ mod tests {
                 workers,
                 ..ClusterFacts::default()
             });
-            let change = |it: &mut Observation| (it.is_leader, it.cluster) = (is_leader, cluster);
-            assert_eq!(failures(|it, _| change(it)), expected);
+            let change = |observation: &mut Observation| {
+                observation.is_leader = is_leader;
+                observation.cluster = cluster;
+            };
+            assert_eq!(failures(|observation, _| change(observation)), expected);
         }
     }
 }

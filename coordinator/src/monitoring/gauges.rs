@@ -123,7 +123,7 @@ impl Monitor {
             pipelines(out, &summary.pipelines, |namespace, name| {
                 services
                     .get(namespace)
-                    .is_some_and(|it| it.pipelines.start_error(name).is_some())
+                    .is_some_and(|services| services.pipelines.start_error(name).is_some())
             });
         }
     }
@@ -160,7 +160,7 @@ fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
     let mut peers: BTreeMap<String, bool> = BTreeMap::new();
     for member in members
         .iter()
-        .filter(|it| Some(it.replica) != roster.map(Roster::local_id))
+        .filter(|member| Some(member.replica) != roster.map(Roster::local_id))
     {
         *peers.entry(member.name()).or_default() |= member.is_reachable;
     }
@@ -180,7 +180,7 @@ fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
     let failures = roster.map(Roster::recent_failures).unwrap_or_default();
     let failed = members
         .iter()
-        .filter_map(|it| Some((it.name(), *failures.get(&it.replica)?)));
+        .filter_map(|member| Some((member.name(), *failures.get(&member.replica)?)));
     for (peer, cause) in BTreeMap::from_iter(failed) {
         out.sample(&[("peer", &peer), ("cause", cause.label())], 1.0);
     }
@@ -297,13 +297,21 @@ fn namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
     by_resource(
         "dagmar_namespace_usage",
         "What each namespace uses, by resource",
-        |it| [it.used.cpu_millis, it.used.gpus, it.used.memory, it.runs].map(Some),
+        |namespace| {
+            [
+                namespace.used.cpu_millis,
+                namespace.used.gpus,
+                namespace.used.memory,
+                namespace.runs,
+            ]
+            .map(Some)
+        },
     );
     by_resource(
         "dagmar_namespace_quota",
         "What each namespace may use, by resource",
-        |it| {
-            let quota = it.settings.quota;
+        |namespace| {
+            let quota = namespace.settings.quota;
             [quota.cpu_millis, quota.gpus, quota.memory, quota.live_runs]
         },
     );
@@ -347,7 +355,7 @@ fn unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
     for state in WorkerCondition::LABELS {
         let workers = workers
             .iter()
-            .filter(|it| it.condition != WorkerCondition::Connected);
+            .filter(|worker| worker.condition != WorkerCondition::Connected);
         let workers = workers
             .rev()
             .filter(|worker| worker.condition.label() == state);
@@ -453,7 +461,8 @@ mod tests {
         };
         let mut workers = vec![worker("twin".to_owned(), WorkerCondition::Lost); 2];
         workers.push(worker("fine".to_owned(), WorkerCondition::Connected));
-        workers.extend((0..500).map(|it| worker(it.to_string(), WorkerCondition::Disconnected)));
+        workers
+            .extend((0..500).map(|index| worker(index.to_string(), WorkerCondition::Disconnected)));
         let samples = samples(|out| unavailable_workers(out, &workers));
         assert_eq!(samples.len(), WORKER_SERIES_MAX + 1);
         assert!(samples[WORKER_SERIES_MAX].contains(r#"worker="twin",state="lost""#));

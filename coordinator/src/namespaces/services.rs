@@ -32,6 +32,7 @@ use crate::history::{ClusterHistory, HistoryConfig};
 use crate::live_runs::LiveRuns;
 use crate::pipelines::{Launcher, Pipelines};
 use crate::raft::backup::Backups;
+use crate::raft::handle::NamespaceHandle;
 use crate::raft::peers::Roster;
 use crate::worker_logs::WorkerLogs;
 
@@ -90,58 +91,32 @@ fn close_to_other_users(store_url: &str) -> std::io::Result<()> {
 
 impl ClusterResources {
     pub(super) fn open(&self, namespace: &Namespace) -> Result<NamespaceServices, Error> {
-        let ClusterResources {
-            runtime,
-            roster,
-            output,
-            backups,
-            ..
-        } = self;
         let live = self.live.within(namespace);
         let driver = live.scoped();
         let data_dir = &namespace.directory(&self.data_dir);
         files::create_dir_all(data_dir)?;
-        let shared = self.store.clone().map(|root| NamedStore {
-            store: root.store.for_namespace(namespace),
-            ..root
-        });
-        if let Some(shared) = shared.as_ref().filter(|_| !namespace.is_default())
-            && let Err(error) = close_to_other_users(shared.store.url())
-        {
-            tracing::warn!(
-                "cannot close {} to other users: {error}",
-                shared.store.url()
-            );
-        }
+        let shared = self.namespace_store(namespace);
+        let history = self.start_history(data_dir, shared.as_ref(), &driver)?;
+        let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, &self.runtime)?;
 
-        let durable = shared.as_ref().filter(|shared| !shared.store.is_private());
-        let history = ClusterHistory::start(HistoryConfig {
-            data_dir,
-            store: segment_store(durable, data_dir, runtime)?,
-            cache_bytes: durable.map_or(0, |shared| shared.cache_bytes_max / HISTORY_CACHE_SHARE),
-            logs: output.clone(),
-            driver: driver.clone(),
-            is_leader: is_leader(roster.clone()),
-        })?;
-        let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, runtime)?;
         let run_sinks = self
             .run_sinks
             .for_namespace(namespace)
-            .with_stores(blobs.locator(), output.clone());
+            .with_stores(blobs.locator(), self.output.clone());
         let destinations = run_sinks.destinations().clone();
         let backend = ClusterBackend::new(
             live.clone(),
             history.clone(),
             blobs.clone(),
-            output.clone(),
-            backups.clone(),
+            self.output.clone(),
+            self.backups.clone(),
             destinations.clone(),
         );
         let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
 
         let objects = ObjectPoller::start(
             driver.clone(),
-            roster.clone(),
+            self.roster.clone(),
             self.allowed_prefixes(namespace),
         )?;
         let (wake, woken) = crossbeam_channel::bounded(1);
@@ -154,9 +129,13 @@ impl ClusterResources {
             wake,
             launch_errors: Default::default(),
         });
-        let _launcher =
-            Launcher::start(pipelines.clone(), woken, roster.clone(), run_sinks.clone())
-                .map_err(|error| spawn_error(&error))?;
+        let _launcher = Launcher::start(
+            pipelines.clone(),
+            woken,
+            self.roster.clone(),
+            run_sinks.clone(),
+        )
+        .map_err(|error| spawn_error(&error))?;
         let tasks = TaskThreads::new(
             driver.clone(),
             Arc::new(blobs.clone()),
@@ -165,19 +144,7 @@ impl ClusterResources {
         .with_archiver(history.clone(), run_sinks)
         .map_err(|error| spawn_error(&error))?;
 
-        let routes = Routes::new(RunGrpc::server(runs.clone()))
-            .add_service(RunGrpc::diagram_server(runs.clone()))
-            .add_service(RunGrpc::step_server(runs))
-            .add_service(OverviewGrpc::server(
-                backend.clone(),
-                Some(pipelines.clone()),
-            ))
-            .add_service(PipelineGrpc::server(pipelines.clone()))
-            .add_service(PoolGrpc::server(Arc::new(live)))
-            .add_service(blobs.with_leases(driver).server())
-            .prepare()
-            .into_axum_router()
-            .layer(from_fn(enter_allowance));
+        let routes = routes(runs, &backend, &pipelines, live, blobs.with_leases(driver));
         Ok(NamespaceServices {
             backend,
             history,
@@ -185,6 +152,35 @@ impl ClusterResources {
             routes,
             tasks: tasks.into(),
             _launcher,
+        })
+    }
+
+    /// The namespace's part of the shared store, if there is one.
+    fn namespace_store(&self, namespace: &Namespace) -> Option<NamedStore> {
+        let root = self.store.clone()?;
+        let store = root.store.for_namespace(namespace);
+        if !namespace.is_default()
+            && let Err(error) = close_to_other_users(store.url())
+        {
+            tracing::warn!("cannot close {} to other users: {error}", store.url());
+        }
+        Some(NamedStore { store, ..root })
+    }
+
+    fn start_history(
+        &self,
+        data_dir: &Path,
+        shared: Option<&NamedStore>,
+        driver: &NamespaceHandle,
+    ) -> Result<ClusterHistory, Error> {
+        let durable = shared.filter(|shared| !shared.store.is_private());
+        ClusterHistory::start(HistoryConfig {
+            data_dir,
+            store: segment_store(durable, data_dir, &self.runtime)?,
+            cache_bytes: durable.map_or(0, |shared| shared.cache_bytes_max / HISTORY_CACHE_SHARE),
+            logs: self.output.clone(),
+            driver: driver.clone(),
+            is_leader: is_leader(self.roster.clone()),
         })
     }
 
@@ -198,6 +194,28 @@ impl ClusterResources {
             .filter_map(|prefix| prefix.to(namespace));
         AllowedPrefixes::Below(granted.cloned().collect())
     }
+}
+
+fn routes(
+    runs: Arc<dyn RunService>,
+    backend: &ClusterBackend,
+    pipelines: &Arc<Pipelines>,
+    live: LiveRuns,
+    blobs: ClusterBlobs,
+) -> Router {
+    Routes::new(RunGrpc::server(runs.clone()))
+        .add_service(RunGrpc::diagram_server(runs.clone()))
+        .add_service(RunGrpc::step_server(runs))
+        .add_service(OverviewGrpc::server(
+            backend.clone(),
+            Some(pipelines.clone()),
+        ))
+        .add_service(PipelineGrpc::server(pipelines.clone()))
+        .add_service(PoolGrpc::server(Arc::new(live)))
+        .add_service(blobs.server())
+        .prepare()
+        .into_axum_router()
+        .layer(from_fn(enter_allowance))
 }
 
 /// The shared store if there is one, which takes over the runs that ended without it.

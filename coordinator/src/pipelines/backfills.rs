@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
+use dagmar_common::partition::{Calendar, PartitionNo};
 use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_coordinator_core::deployment::{
     Backfill, BackfillFilter, BackfillPlan, BackfillState, DeployedPipeline, PipelineChange,
@@ -30,6 +31,7 @@ impl Pipelines {
         let name = &request.pipeline;
         let id = optional_request_id(&request.request_id)?;
         let pipeline = self.find(name)?;
+
         let calendar = calendar_of(name, &pipeline)?;
         let range = parse_range(&calendar, &request.partitions)?;
         let (first, last) = range
@@ -38,54 +40,35 @@ impl Pipelines {
             .zip(range.clone().next_back())
             .unwrap_or_default();
         let current = calendar.containing(clock::wall());
-        if last > current {
-            return Err(Error::new(
-                Code::Usage,
-                format!("{} is in the future", calendar.key(last)),
-            )
-            .with_detail(format!(
-                "the last complete partition is {}",
-                calendar.key(current.previous())
-            )));
-        }
+        check_not_in_future(&calendar, last, current)?;
+        let max_runs = max_runs_or_default(request.max_runs)?;
 
-        if request.max_runs > MAX_RUNS_MAX {
-            let message = format!("a backfill can have at most {MAX_RUNS_MAX} runs at once");
-            return Err(Error::new(Code::Usage, message));
-        }
         let template = template::load(&self.blobs, pipeline.current_version().template, name, id)?;
         let graph = template.decode_graph()?;
         start::check_complete(&graph, &template.parameters, &|name| {
             graph.settings.binds(name)
         })
         .map_err(|error| error.with_detail("a backfill uses the values of the deployment"))?;
+
         let plan = BackfillPlan {
             version: pipeline.current,
             first,
             last,
             keys: (calendar.key(first), calendar.key(last)),
-            filter: match request.filter() {
-                v1::BackfillFilter::Unspecified => BackfillFilter::All,
-                v1::BackfillFilter::Missing => BackfillFilter::Missing,
-                v1::BackfillFilter::Failed => BackfillFilter::Failed,
-            },
+            filter: filter_from_wire(request.filter()),
             steps: parse_steps(name, &graph, &request.steps)?,
-            max_runs: if request.max_runs == 0 {
-                MAX_RUNS_DEFAULT
-            } else {
-                request.max_runs
-            },
+            max_runs,
             author: author.name,
         };
         let selected = range.filter(|number| plan.filter.selects(pipeline.latest_run(*number)));
         let partitions: Vec<_> = selected
-            .map(|it| partition_status(&pipeline, &calendar, it))
+            .map(|number| partition_status(&pipeline, &calendar, number))
             .collect();
+
         let mut warnings = Vec::new();
         if last == current {
             warnings.push(format!("{} has not ended yet", calendar.key(last)));
         }
-
         if pipeline.paused_by.is_some() {
             warnings.push(format!(
                 "{name} is paused; runs start after `dagmar pipeline resume {name}`"
@@ -94,7 +77,7 @@ impl Pipelines {
 
         // After the first attempt of a repeated request, nothing may be left to select.
         let is_needed =
-            !partitions.is_empty() || self.driver.read(move |it| it.has_answered(id))?;
+            !partitions.is_empty() || self.driver.read(move |state| state.has_answered(id))?;
         let mut backfill = None;
         if is_needed && !request.dry_run {
             let id = self.change(name, PipelineChange::CreateBackfill { request: id, plan })?;
@@ -114,7 +97,7 @@ impl Pipelines {
                 let all = state
                     .deployments()
                     .iter()
-                    .filter(|(_, it)| !it.backfills.is_empty());
+                    .filter(|(_, pipeline)| !pipeline.backfills.is_empty());
                 all.map(|(name, pipeline)| (name.clone(), pipeline.clone()))
                     .collect()
             })?,
@@ -127,7 +110,7 @@ impl Pipelines {
                 pipeline
                     .backfills
                     .values()
-                    .map(|it| describe(name, pipeline, it)),
+                    .map(|backfill| describe(name, pipeline, backfill)),
             );
         }
         backfills.sort_by_key(|backfill| std::cmp::Reverse(backfill.id));
@@ -177,9 +160,44 @@ impl Pipelines {
     fn backfill(&self, id: u64) -> Result<v1::Backfill, Error> {
         let found = self.driver.read(move |state| {
             let mut all = state.deployments().iter();
-            all.find_map(|(name, it)| Some(describe(name, it, it.backfills.get(&id)?)))
+            all.find_map(|(name, pipeline)| {
+                Some(describe(name, pipeline, pipeline.backfills.get(&id)?))
+            })
         })?;
         found.ok_or_else(|| refusal_error(PipelineRefusal::NoSuchBackfill(id)))
+    }
+}
+
+fn check_not_in_future(
+    calendar: &Calendar<'_>,
+    last: PartitionNo,
+    current: PartitionNo,
+) -> Result<(), Error> {
+    if last <= current {
+        return Ok(());
+    }
+    let message = format!("{} is in the future", calendar.key(last));
+    let complete = calendar.key(current.previous());
+    Err(Error::new(Code::Usage, message)
+        .with_detail(format!("the last complete partition is {complete}")))
+}
+
+fn max_runs_or_default(requested: u32) -> Result<u32, Error> {
+    match requested {
+        0 => Ok(MAX_RUNS_DEFAULT),
+        1..=MAX_RUNS_MAX => Ok(requested),
+        _ => {
+            let message = format!("a backfill can have at most {MAX_RUNS_MAX} runs at once");
+            Err(Error::new(Code::Usage, message))
+        }
+    }
+}
+
+fn filter_from_wire(filter: v1::BackfillFilter) -> BackfillFilter {
+    match filter {
+        v1::BackfillFilter::Unspecified => BackfillFilter::All,
+        v1::BackfillFilter::Missing => BackfillFilter::Missing,
+        v1::BackfillFilter::Failed => BackfillFilter::Failed,
     }
 }
 
@@ -197,7 +215,7 @@ fn parse_steps(name: &str, graph: &Graph, steps: &[String]) -> Result<Vec<String
             let root = graph.root();
             let names = root
                 .nodes()
-                .filter(|it| !root.kind(*it).is_terminal())
+                .filter(|node| !root.kind(*node).is_terminal())
                 .take(STEPS_MAX);
             let names: Vec<&str> = names.map(|node| root.name(node)).collect();
             return Err(Error::new(

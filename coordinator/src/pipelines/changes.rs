@@ -25,7 +25,7 @@ pub fn between(
     new: &Submission,
 ) -> Result<Vec<String>, Error> {
     let graphs = [old.decode_graph()?, new.decode_graph()?];
-    let mut lines = value_changes("", graphs.each_ref().map(|it| settings(&it.settings)));
+    let mut lines = value_changes("", graphs.each_ref().map(|graph| settings(&graph.settings)));
     lines.extend(name_changes("step", graphs.each_ref().map(steps)));
     if lines.is_empty() && old.graph != new.graph {
         lines.push("changed the definition of the pipeline".to_owned());
@@ -55,7 +55,7 @@ fn differences<T: PartialEq>(
 }
 
 fn value_changes(prefix: &str, values: [BTreeMap<String, String>; 2]) -> Vec<String> {
-    let show = |value: Option<&String>| value.map_or("(none)".to_owned(), |it| sanitize(it));
+    let show = |value: Option<&String>| value.map_or("(none)".to_owned(), |text| sanitize(text));
     let line = |(name, old, new)| format!("{prefix}{name}: {} -> {}", show(old), show(new));
     differences(&values).map(line).collect()
 }
@@ -70,7 +70,7 @@ fn name_changes<T: PartialEq>(kind: &str, values: [BTreeMap<String, T>; 2]) -> V
     lines.extend(
         Some(all.count())
             .filter(|more| *more > 0)
-            .map(|it| format!("and {it} more {kind}s")),
+            .map(|more| format!("and {more} more {kind}s")),
     );
     lines
 }
@@ -93,32 +93,43 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
     let entries = [
         (
             "partition",
-            partition
-                .as_ref()
-                .map(|it| format!("{}, every {}", it.name, it.period.as_str())),
+            partition.as_ref().map(|partitioning| {
+                format!(
+                    "{}, every {}",
+                    partitioning.name,
+                    partitioning.period.as_str()
+                )
+            }),
         ),
         (
             "partition.from",
-            calendar.map(|it| it.key(it.partitioning().first)),
+            calendar.map(|calendar| calendar.key(calendar.partitioning().first)),
         ),
         (
             "partition.time_zone",
-            partition.as_ref().map(|it| it.time_zone.clone()),
+            partition
+                .as_ref()
+                .map(|partitioning| partitioning.time_zone.clone()),
         ),
-        ("on.schedule", schedule.map(|it| it.cron.clone())),
+        (
+            "on.schedule",
+            schedule.map(|schedule| schedule.cron.clone()),
+        ),
         (
             "on.schedule.time_zone",
-            schedule.and_then(|it| it.time_zone.clone()),
+            schedule.and_then(|schedule| schedule.time_zone.clone()),
         ),
         (
             "on.schedule.catch_up",
-            schedule.and_then(|it| it.catch_up).map(format_span_short),
+            schedule
+                .and_then(|schedule| schedule.catch_up)
+                .map(format_span_short),
         ),
         ("on.success", Some(triggers.success.join(", "))),
-        ("on.objects", objects.map(|it| it.url.clone())),
+        ("on.objects", objects.map(|objects| objects.url.clone())),
         (
             "on.objects.every",
-            objects.map(|it| format_span_short(it.poll_interval)),
+            objects.map(|objects| format_span_short(objects.poll_interval)),
         ),
         ("max_runs", max_runs.map(|limit| limit.to_string())),
         ("deadline", deadline.map(format_span_short)),
@@ -159,15 +170,14 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
                 NodeKind::Task(number) => task = Some(graph.task(number)),
                 NodeKind::Composite(number) => {
                     let composite = graph.composite(number);
-                    let named = composite
-                        .branches()
-                        .iter()
-                        .map(|it| (it.body, format!("{path}[{}].", it.name)));
-                    let bodies = composite
-                        .sections()
-                        .into_iter()
-                        .filter(|_| composite.branches().is_empty());
-                    open.extend(named.chain(bodies.map(|body| (body, format!("{path}.")))));
+                    for branch in composite.branches() {
+                        open.push((branch.body, format!("{path}[{}].", branch.name)));
+                    }
+                    if composite.branches().is_empty() {
+                        for body in composite.sections() {
+                            open.push((body, format!("{path}.")));
+                        }
+                    }
                 }
                 NodeKind::Wait(number) => wait = Some(graph.wait(number)),
                 NodeKind::Stub => {}
@@ -194,7 +204,10 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
 fn parameters(submission: &Submission) -> BTreeMap<String, String> {
     let explicit = &submission.context.explicit_parameters;
     let describe = |(name, value): &(std::sync::Arc<str>, _)| {
-        let is_default = !explicit.iter().any(|it| **it == **name) && !parameter::is_hidden(name);
+        let is_default = !explicit
+            .iter()
+            .any(|explicit_name| **explicit_name == **name)
+            && !parameter::is_hidden(name);
         let note = if is_default { " (default)" } else { "" };
         (
             name.to_string(),
@@ -228,7 +241,7 @@ fn files(
     let states = snapshot
         .entries()
         .iter()
-        .map(|it| (display_path(&it.path), state_of(it)));
+        .map(|entry| (display_path(&entry.path), state_of(entry)));
     Ok(states
         .filter(|(_, state)| *state != FileState::Directory)
         .collect())

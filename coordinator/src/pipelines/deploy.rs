@@ -40,6 +40,7 @@ impl Pipelines {
         let graph = new.decode_graph()?;
         graph.settings.validate()?;
         let name = pipeline_name(request.name, &graph)?;
+
         let pipeline = lookup(&self.driver, &name)?;
         let mut warnings = Vec::new();
         let old = match &pipeline {
@@ -62,30 +63,15 @@ impl Pipelines {
         let is_changed = changes.as_ref().is_none_or(|changes| !changes.is_empty());
 
         let mut version = describe_version(&new);
-        let old_project = pipeline.as_ref().map(|it| &it.current_version().project);
-        if let Some(project) = old_project.filter(|it| is_changed && **it != version.project) {
-            warnings.push(format!(
-                "the previous version of {name} was deployed from {project}"
-            ));
+        if is_changed && let Some(pipeline) = &pipeline {
+            warnings.extend(changed_project(&name, pipeline, &version));
         }
 
         let mut activation = self.activation(&name, pipeline.as_deref(), &graph, new.request)?;
-        warnings.extend(self.undeployed(&activation)?);
-        warnings.extend(skipped_partitions(&graph.settings)?);
-        let pools = self
-            .driver
-            .read(move |state| state.undefined_pools(&graph))?;
-        warnings.extend(pools.iter().map(|pool| undefined_pool_message(pool)));
+        warnings.extend(self.activation_warnings(&activation, graph)?);
+
         let summary = if is_changed && request.dry_run {
-            let mut draft = pipeline.as_deref().cloned().unwrap_or_default();
-            draft.current = draft.versions.keys().next_back().map_or(1, |last| last + 1);
-            version.number = draft.current;
-            version.created = clock::wall();
-            draft.versions.insert(draft.current, version);
-            draft.description = activation.description;
-            draft.settings = activation.settings;
-            draft.next_time = activation.next_time;
-            self.summary(&name, &draft)
+            self.summary(&name, &draft(pipeline.as_deref(), version, activation))
         } else {
             if is_changed {
                 let _guard = self.blobs.lock_for_run_start(&new)?;
@@ -130,7 +116,7 @@ impl Pipelines {
                 .versions
                 .range(..pipeline.current)
                 .next_back()
-                .map(|(_, it)| it)
+                .map(|(_, version)| version)
                 .ok_or_else(|| {
                     let message = format!("{name} has no version before {}", pipeline.current);
                     Error::new(Code::NotFound, message)
@@ -180,9 +166,16 @@ impl Pipelines {
         request: RequestId,
     ) -> Result<Activation, Error> {
         let schedule = graph.settings.cluster_schedule()?;
-        let url = |it: &PipelineSettings| it.triggers.objects.as_ref().map(|it| it.url.clone());
+        let url = |settings: &PipelineSettings| {
+            settings
+                .triggers
+                .objects
+                .as_ref()
+                .map(|objects| objects.url.clone())
+        };
         // An unchanged prefix keeps its watch, so a rollback works while the bucket is unavailable.
-        let is_watched = pipeline.is_some_and(|it| url(&it.settings) == url(&graph.settings));
+        let is_watched =
+            pipeline.is_some_and(|pipeline| url(&pipeline.settings) == url(&graph.settings));
         let activation = Activation {
             objects: if is_watched {
                 None
@@ -209,6 +202,20 @@ impl Pipelines {
         Ok(activation)
     }
 
+    fn activation_warnings(
+        &self,
+        activation: &Activation,
+        graph: Graph,
+    ) -> Result<Vec<String>, Error> {
+        let mut warnings = self.undeployed(activation)?;
+        warnings.extend(skipped_partitions(&graph.settings)?);
+        let pools = self
+            .driver
+            .read(move |state| state.undefined_pools(&graph))?;
+        warnings.extend(pools.iter().map(|pool| undefined_pool_message(pool)));
+        Ok(warnings)
+    }
+
     /// Warns about the pipelines that a version depends on, and that do not exist yet.
     fn undeployed(&self, activation: &Activation) -> Result<Vec<String>, Error> {
         let mut names = [
@@ -225,6 +232,34 @@ impl Pipelines {
             .map(|name| format!("pipeline {name} is not deployed yet"))
             .collect())
     }
+}
+
+/// The pipeline as it would be after the deployment, for a dry run.
+fn draft(
+    pipeline: Option<&DeployedPipeline>,
+    mut version: PipelineVersion,
+    activation: Activation,
+) -> DeployedPipeline {
+    let mut draft = pipeline.cloned().unwrap_or_default();
+    draft.current = draft.versions.keys().next_back().map_or(1, |last| last + 1);
+    version.number = draft.current;
+    version.created = clock::wall();
+    draft.versions.insert(draft.current, version);
+    draft.description = activation.description;
+    draft.settings = activation.settings;
+    draft.next_time = activation.next_time;
+    draft
+}
+
+/// Warns if a version comes from another project than the one that it replaces.
+fn changed_project(
+    name: &str,
+    pipeline: &DeployedPipeline,
+    version: &PipelineVersion,
+) -> Option<String> {
+    let project = &pipeline.current_version().project;
+    (*project != version.project)
+        .then(|| format!("the previous version of {name} was deployed from {project}"))
 }
 
 /// Warns if a schedule is less frequent than the partitions, since it runs only the last of them.
@@ -286,15 +321,15 @@ fn describe_version(submission: &Submission) -> PipelineVersion {
     let context = &submission.context;
     let identity = context
         .identity_of(context.snapshot())
-        .filter(|it| !it.identifier.is_empty());
+        .filter(|identity| !identity.identifier.is_empty());
     let Submitter { name, role } = context.submitter.clone().unwrap_or_default();
     PipelineVersion {
         author: (name, role),
         commit: identity
-            .map(|it| sanitize(&it.identifier))
+            .map(|identity| sanitize(&identity.identifier))
             .unwrap_or_default(),
-        is_dirty: identity.is_some_and(|it| !it.dependable),
-        has_remote: identity.is_some_and(|it| !it.url.is_empty()),
+        is_dirty: identity.is_some_and(|identity| !identity.dependable),
+        has_remote: identity.is_some_and(|identity| !identity.url.is_empty()),
         project: context.project.clone(),
         file: context.pipeline_file.clone(),
         ..PipelineVersion::default()
@@ -311,9 +346,19 @@ fn keep_parameters(
     let Some(old) = old else {
         return Ok(Vec::new());
     };
-    let declares = |graph: &Graph, name: &str| graph.parameters.iter().any(|it| it.name == name);
-    let is_explicit =
-        |it: &Submission, name: &str| it.context.explicit_parameters.iter().any(|it| it == name);
+    let declares = |graph: &Graph, name: &str| {
+        graph
+            .parameters
+            .iter()
+            .any(|parameter| parameter.name == name)
+    };
+    let is_explicit = |submission: &Submission, name: &str| {
+        submission
+            .context
+            .explicit_parameters
+            .iter()
+            .any(|explicit| explicit == name)
+    };
     if let Some(name) = unset
         .iter()
         .find(|name| !is_explicit(old, name) && !declares(graph, name))
@@ -329,7 +374,7 @@ fn keep_parameters(
         let was_removed = declares(&old_graph, name) && !declares(graph, name);
         is_explicit(old, name)
             && !(is_explicit(new, name) || was_removed || graph.settings.binds(name))
-            && !unset.iter().any(|it| it == name)
+            && !unset.iter().any(|unset_name| unset_name == name)
     };
 
     let kept: Vec<_> = old
@@ -360,7 +405,7 @@ fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
         settings
             .partition
             .as_ref()
-            .is_some_and(|it| it.parameter_names().contains(&name.to_string()))
+            .is_some_and(|partitioning| partitioning.parameter_names().contains(&name.to_string()))
     }) {
         return Err(Error::new(
             Code::Usage,

@@ -45,9 +45,12 @@ impl Pipelines {
         })?;
         let has_more = page.len() > size;
         page.truncate(size);
-        let last = page.last().filter(|_| has_more);
+        let next_page_token = match page.last() {
+            Some((name, _)) if has_more => name.to_string(),
+            _ => String::new(),
+        };
         Ok(v1::ListPipelinesResponse {
-            next_page_token: last.map(|(name, _)| name.to_string()).unwrap_or_default(),
+            next_page_token,
             pipelines: page
                 .iter()
                 .map(|(name, pipeline)| self.summary(name, pipeline))
@@ -75,9 +78,11 @@ impl Pipelines {
         let template = template.inspect_err(|error| summary.errors.push(error.message.clone()));
         let declared = template
             .as_ref()
-            .map(|it| settable_parameters(it, &pipeline.settings));
+            .map(|template| settable_parameters(template, &pipeline.settings));
         let declared_parameters = declared.unwrap_or_default();
-        let parameters = template.map(|it| it.parameters).unwrap_or_default();
+        let parameters = template
+            .map(|template| template.parameters)
+            .unwrap_or_default();
         let visible = parameters
             .iter()
             .filter(|(name, _)| !parameter::is_hidden(name));
@@ -99,7 +104,7 @@ impl Pipelines {
                 .backfills
                 .values()
                 .rev()
-                .map(|it| backfills::describe(name, &pipeline, it))
+                .map(|backfill| backfills::describe(name, &pipeline, backfill))
                 .collect(),
             active_runs: pipeline.active_runs().map(RunId::to_string).collect(),
             downstream: self.downstream(name)?,
@@ -120,7 +125,7 @@ impl Pipelines {
         };
 
         let right = Some(request.right_version)
-            .filter(|it| *it > 0)
+            .filter(|version| *version > 0)
             .unwrap_or(pipeline.current);
         let left = load(request.left_version)?;
         let right = load(right)?;
@@ -136,8 +141,8 @@ impl Pipelines {
         let partition = settings.partition.as_ref();
         let schedule = settings.cluster_schedule().ok().flatten();
         let time_zone = schedule
-            .and_then(|it| it.time_zone)
-            .or(partition.map(|it| it.time_zone.clone()));
+            .and_then(|schedule| schedule.time_zone)
+            .or(partition.map(|partitioning| partitioning.time_zone.clone()));
         v1::PipelineSummary {
             name: name.to_owned(),
             description: pipeline.description.clone(),
@@ -146,28 +151,35 @@ impl Pipelines {
             cron: triggers
                 .schedule
                 .as_ref()
-                .map(|it| it.cron.clone())
+                .map(|schedule| schedule.cron.clone())
                 .unwrap_or_default(),
             time_zone: time_zone.unwrap_or_default(),
-            next_run_time: pipeline
-                .next_time
-                .filter(|_| pipeline.paused_by.is_none())
-                .map(timestamp),
+            next_run_time: if pipeline.paused_by.is_none() {
+                pipeline.next_time.map(timestamp)
+            } else {
+                None
+            },
             upstream: triggers.success.clone(),
             objects: triggers
                 .objects
                 .as_ref()
-                .map(|it| it.url.clone())
+                .map(|objects| objects.url.clone())
                 .unwrap_or_default(),
-            partition_name: partition.map(|it| it.name.clone()).unwrap_or_default(),
-            partition_period: partition.map_or("", |it| it.period.as_str()).to_owned(),
+            partition_name: partition
+                .map(|partitioning| partitioning.name.clone())
+                .unwrap_or_default(),
+            partition_period: partition
+                .map_or("", |partitioning| partitioning.period.as_str())
+                .to_owned(),
             first_partition: settings
                 .calendar()
                 .ok()
                 .flatten()
-                .map(|it| it.key(it.partitioning().first))
+                .map(|calendar| calendar.key(calendar.partitioning().first))
                 .unwrap_or_default(),
-            partition_time_zone: partition.map(|it| it.time_zone.clone()).unwrap_or_default(),
+            partition_time_zone: partition
+                .map(|partitioning| partitioning.time_zone.clone())
+                .unwrap_or_default(),
             max_runs: settings.max_runs,
             deadline: settings.deadline.map(duration),
             active_runs: pipeline.active_runs().len() as u32,
@@ -194,7 +206,7 @@ impl DeployedPipelines for Pipelines {
             state
                 .deployments()
                 .iter()
-                .map(|(it, _)| it.clone())
+                .map(|(name, _)| name.clone())
                 .collect()
         };
         Ok(self.driver.read(read)?)
@@ -202,7 +214,12 @@ impl DeployedPipelines for Pipelines {
 
     fn summaries(&self, names: Vec<String>) -> Result<Vec<v1::PipelineSummary>, Error> {
         let found: Vec<(String, Arc<DeployedPipeline>)> = self.driver.read(move |state| {
-            let find = |name: String| state.deployments().get(&name).map(|it| (name, it.clone()));
+            let find = |name: String| {
+                state
+                    .deployments()
+                    .get(&name)
+                    .map(|pipeline| (name, pipeline.clone()))
+            };
             names.into_iter().filter_map(find).collect()
         })?;
         Ok(found
@@ -222,13 +239,15 @@ fn settable_parameters(template: &Submission, settings: &PipelineSettings) -> Ve
     let derived = settings
         .partition
         .iter()
-        .flat_map(|it| it.parameter_names().into_iter().skip(1));
+        .flat_map(|partitioning| partitioning.parameter_names().into_iter().skip(1));
     let derived: Vec<String> = derived.collect();
     // The graph was verified when it was deployed.
     let mut declared = v1::Graph::decode(&template.graph[..])
         .unwrap_or_default()
         .parameters;
-    declared.retain(|it| !parameter::is_hidden(&it.name) && !derived.contains(&it.name));
+    declared.retain(|declaration| {
+        !parameter::is_hidden(&declaration.name) && !derived.contains(&declaration.name)
+    });
     declared
 }
 
@@ -252,7 +271,7 @@ fn partition_page(
         .partitions
         .keys()
         .next_back()
-        .map_or(complete, |it| complete.max(*it));
+        .map_or(complete, |latest| complete.max(*latest));
     let (listed, first, last, count) = if range.is_empty() {
         let first = oldest.max(PartitionNo(complete.0 - RECENT_PARTITIONS + 1));
         (
@@ -263,7 +282,8 @@ fn partition_page(
         )
     } else {
         let listed: Vec<PartitionNo> = parse_range(calendar, range)?.collect();
-        let [first, last] = [listed.first(), listed.last()].map(|it| *it.unwrap_or(&oldest));
+        let [first, last] =
+            [listed.first(), listed.last()].map(|number| *number.unwrap_or(&oldest));
         (listed, first, last, last.0 - first.0 + 1)
     };
 
@@ -279,7 +299,7 @@ fn partition_page(
     Ok(PartitionPage {
         partitions: listed
             .into_iter()
-            .map(|it| partition_status(pipeline, calendar, it))
+            .map(|number| partition_status(pipeline, calendar, number))
             .collect(),
         older: text(first.0 - count, first.0 - 1),
         newer: text(last.0 + 1, last.0 + count),

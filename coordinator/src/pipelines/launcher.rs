@@ -95,7 +95,8 @@ impl LauncherThread {
                 recv(woken) -> _ => {}
                 default(timeout) => {}
             }
-            events.try_iter().for_each(drop);
+            // One round covers all events that have arrived.
+            while events.try_recv().is_ok() {}
             let has_progressed = self.round().unwrap_or_else(|error| {
                 tracing::debug!("cannot look for due runs: {error}");
                 false
@@ -149,13 +150,19 @@ impl LauncherThread {
     fn launch_all(&mut self, mut launches: Vec<Launch>, now: WallTime) -> Result<bool, Error> {
         launches.retain(|launch| {
             let backoff = self.backoffs.get(&launch.name);
-            backoff.is_none_or(|it| it.version != launch.version || it.until <= Instant::now())
+            backoff.is_none_or(|backoff| {
+                backoff.version != launch.version || backoff.until <= Instant::now()
+            })
         });
         let by_pipeline: Vec<&[Launch]> = launches.chunk_by(|a, b| a.name == b.name).collect();
         let pipelines = &*self.pipelines;
         let failures = in_parallel(&by_pipeline, |launches| {
-            let launch =
-                |it: &Launch| Some((it.clone(), isolated(|| pipelines.launch(it, now)).err()?));
+            let launch = |launch: &Launch| {
+                Some((
+                    launch.clone(),
+                    isolated(|| pipelines.launch(launch, now)).err()?,
+                ))
+            };
             (launches[0].name.clone(), launches.iter().find_map(launch))
         });
         let has_failures = failures.iter().any(|(_, failure)| failure.is_some());
@@ -167,12 +174,12 @@ impl LauncherThread {
 
         let remaining: BTreeMap<&str, &[Launch]> = remaining
             .chunk_by(|a, b| a.name == b.name)
-            .map(|it| (&*it[0].name, it))
+            .map(|launches| (&*launches[0].name, launches))
             .collect();
         let is_due = |launch: &Launch| {
             remaining
                 .get(&*launch.name)
-                .is_some_and(|it| it.contains(launch))
+                .is_some_and(|due| due.contains(launch))
         };
 
         let mut has_progressed = false;
@@ -203,7 +210,7 @@ impl LauncherThread {
         }
 
         let previous = self.backoffs.get(&launch.name);
-        let delay = previous.map_or(POLL_INTERVAL, |it| BACKOFF_MAX.min(it.delay * 2));
+        let delay = previous.map_or(POLL_INTERVAL, |backoff| BACKOFF_MAX.min(backoff.delay * 2));
         let backoff = Backoff {
             version: launch.version,
             delay,

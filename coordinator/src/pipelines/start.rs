@@ -45,7 +45,7 @@ impl Pipelines {
         }
         let texts: Vec<String> = arguments
             .iter()
-            .map(|(name, it)| format!("{name}={it}"))
+            .map(|(name, value)| format!("{name}={value}"))
             .collect();
         let deployment = RunDeployment {
             pipeline: name.clone(),
@@ -72,11 +72,11 @@ impl Pipelines {
         let response = describe(&submission.run, &submission.context);
         let partition = submission.context.partition.as_ref();
         let open = partition
-            .filter(|it| it.end_time > Some(clock::wall()))
-            .map(|it| {
+            .filter(|partition| partition.end_time > Some(clock::wall()))
+            .map(|partition| {
                 format!(
                     "{} has not ended yet, so this run may not see all of its data",
-                    it.key
+                    partition.key
                 )
             });
         match self.runs.submit(submission.into()) {
@@ -171,7 +171,7 @@ impl Pipelines {
         if context
             .deployment
             .as_ref()
-            .is_some_and(|it| it.arguments != *arguments)
+            .is_some_and(|deployment| deployment.arguments != *arguments)
         {
             let message = format!("this idempotency key has started {run} with other parameters");
             return Err(
@@ -246,11 +246,14 @@ fn check_child_parameters(parameters: &[(Arc<str>, Value)]) -> Result<(), Error>
 fn describe(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse {
     v1::StartPipelineResponse {
         run_id: run.to_string(),
-        version: context.deployment.as_ref().map_or(0, |it| it.version),
+        version: context
+            .deployment
+            .as_ref()
+            .map_or(0, |deployment| deployment.version),
         partition: context
             .partition
             .as_ref()
-            .map(|it| it.key.clone())
+            .map(|partition| partition.key.clone())
             .unwrap_or_default(),
         ..v1::StartPipelineResponse::default()
     }
@@ -259,14 +262,22 @@ fn describe(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse {
 /// Refuses a misspelt name, since the caller of a webhook reads no warnings. A pipeline that
 /// declares no parameters accepts any.
 fn check_known(graph: &Graph, stored: &[(Arc<str>, Value)], name: &str) -> Result<(), Error> {
-    let declared = graph.parameters.iter().map(|it| it.name.as_str());
+    let declared = graph
+        .parameters
+        .iter()
+        .map(|parameter| parameter.name.as_str());
     let mut known: Vec<&str> = declared
         .chain(stored.iter().map(|(name, _)| &**name))
         .collect();
     known.retain(|name| !parameter::is_hidden(name));
     known.sort_unstable();
     known.dedup();
-    if graph.parameters.iter().all(|it| it.is_implicit) || known.contains(&name) {
+    if graph
+        .parameters
+        .iter()
+        .all(|parameter| parameter.is_implicit)
+        || known.contains(&name)
+    {
         return Ok(());
     }
 
@@ -294,7 +305,7 @@ pub(super) fn merge(
         let errors = initial
             .diagnostics
             .iter()
-            .filter(|it| it.severity == Severity::Error);
+            .filter(|diagnostic| diagnostic.severity == Severity::Error);
         let invalid = Error::new(Code::BadPipeline, "the parameters are invalid");
         errors.fold(invalid, |error, found| {
             error.with_detail(found.message.clone())

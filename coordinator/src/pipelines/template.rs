@@ -130,7 +130,7 @@ pub fn follow_all(
         let versions = state
             .deployments()
             .iter()
-            .flat_map(|(_, it)| it.versions.values());
+            .flat_map(|(_, pipeline)| pipeline.versions.values());
         versions.map(|version| version.template).collect()
     })?;
     for digest in templates {

@@ -121,7 +121,7 @@ fn serve(
         }
 
         let is_due = unsynced_since.is_some_and(|since| since.elapsed() >= WATERMARK_SYNC_DELAY);
-        if let Some(store) = store.as_mut().filter(|_| is_due) {
+        if is_due && let Some(store) = &mut store {
             store.sync_watermark()?;
             unsynced_since = None;
         }

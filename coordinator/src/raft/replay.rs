@@ -1,5 +1,6 @@
 //! Replaying a log into a state.
 
+use std::io;
 use std::panic::resume_unwind;
 use std::path::Path;
 
@@ -62,7 +63,7 @@ pub fn restore_file(path: &Path) -> Result<State, RestoreFailure> {
     restore_with(|visit| read_file(path, visit))
 }
 
-type ChunkVisitor<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), String>;
+type ChunkVisitor<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
 
 fn restore_with(
     load: impl FnOnce(ChunkVisitor<'_>) -> Result<(), StoreError>,

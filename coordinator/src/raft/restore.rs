@@ -116,6 +116,7 @@ fn create_log(
         replica: replica_id_of(storage),
         storage,
     };
+
     let last_index = state.last_applied();
     let drained = draining_workers(&state);
     apply(&mut state, vec![Command::Restored { cluster }]);
@@ -125,25 +126,11 @@ fn create_log(
         .map(|name| (name.clone(), state.within(name).history_position()))
         .collect();
     state.skip_history_until(clock::wall());
-    for FinishedRun {
-        namespace,
-        run,
-        generation,
-        status,
-    } in finished
-    {
-        state.mark_archived_after_backup(&namespace, &run, generation, status);
+    for run in finished {
+        state.mark_archived_after_backup(&run.namespace, &run.run, run.generation, run.status);
     }
 
-    let mut commands = Vec::new();
-    for hello in drained {
-        let worker = state.scoped_worker_id(hello.worker);
-        commands.push(Command::Hello(WorkerHello { worker, ..hello }));
-        commands.push(Command::Drain {
-            worker,
-            enabled: true,
-        });
-    }
+    let mut commands = drain_commands(&state, drained);
 
     // Workers cannot tell: they forget a trial once the old cluster has recorded its outcome.
     let paused = state.pending_non_idempotent_steps();
@@ -157,7 +144,8 @@ fn create_log(
         });
     }
 
-    let LogPosition { index, term } = apply(&mut state, commands);
+    let position = apply(&mut state, commands);
+
     let live = state
         .runs()
         .filter(|run| run.status() == RunStatus::Running);
@@ -168,6 +156,31 @@ fn create_log(
         last_index,
         last_time,
     };
+    write_log(&mut state, position, owner, log_dir)?;
+    Ok(restored)
+}
+
+/// The commands that make these workers known again, and drain them.
+fn drain_commands(state: &State, workers: Vec<WorkerHello>) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for hello in workers {
+        let worker = state.scoped_worker_id(hello.worker);
+        commands.push(Command::Hello(WorkerHello { worker, ..hello }));
+        commands.push(Command::Drain {
+            worker,
+            enabled: true,
+        });
+    }
+    commands
+}
+
+/// Saves the state as a snapshot, and creates an empty log that follows it.
+fn write_log(
+    state: &mut State,
+    LogPosition { index, term }: LogPosition,
+    owner: LogOwner,
+    log_dir: &Path,
+) -> Result<(), Error> {
     let membership = Membership {
         voters: vec![owner.replica],
         learners: Vec::new(),
@@ -177,9 +190,10 @@ fn create_log(
         term,
         membership,
     };
-    let snapshots = Box::new(LocalSnapshots::new(log_dir, cluster));
+    let snapshots = Box::new(LocalSnapshots::new(log_dir, owner.cluster));
     let written = snapshotting::write(state.freeze(), base.clone(), snapshots);
     written.map_err(|error| restore_error(&error))?;
+
     let hard_state = HardState {
         term,
         vote: None,
@@ -193,7 +207,7 @@ fn create_log(
         hard_state,
     };
     LocalLogStore::create(log_dir, owner, &base, &first).map_err(|error| restore_error(&error))?;
-    Ok(restored)
+    Ok(())
 }
 
 fn apply(state: &mut State, commands: Vec<Command>) -> LogPosition {
@@ -262,7 +276,7 @@ impl FinishedRuns {
             };
             for entry in entries
                 .into_iter()
-                .filter(|it| state.find_run(&it.run).is_some())
+                .filter(|entry| state.find_run(&entry.run).is_some())
             {
                 let status = match entry.kind {
                     EntryKind::Archive { run, .. } => run.summary.status,

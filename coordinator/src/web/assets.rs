@@ -112,10 +112,12 @@ impl Asset {
             return (StatusCode::NOT_MODIFIED, headers).into_response();
         }
 
-        match accepts_gzip(request).then(|| self.gzipped()).flatten() {
-            Some(body) => (headers, [(header::CONTENT_ENCODING, "gzip")], body).into_response(),
-            None => (headers, self.content.clone()).into_response(),
+        if accepts_gzip(request)
+            && let Some(body) = self.gzipped()
+        {
+            return (headers, [(header::CONTENT_ENCODING, "gzip")], body).into_response();
         }
+        (headers, self.content.clone()).into_response()
     }
 }
 
@@ -138,13 +140,13 @@ fn accepts_gzip(request: &HeaderMap) -> bool {
     let lists = request
         .get_all(header::ACCEPT_ENCODING)
         .iter()
-        .filter_map(|it| it.to_str().ok());
+        .filter_map(|header| header.to_str().ok());
     lists.flat_map(|list| list.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
         let weight = weight
             .trim()
             .strip_prefix("q=")
-            .and_then(|it| it.parse::<f32>().ok());
+            .and_then(|number| number.parse::<f32>().ok());
         name.trim().eq_ignore_ascii_case("gzip") && weight.is_none_or(|weight| weight > 0.0)
     })
 }
@@ -161,7 +163,11 @@ mod tests {
             let is_named = is_code && index.contains(asset.name);
             asset.name == INDEX || asset.name.ends_with(".woff2") || is_named
         };
-        let size = |asset: &Asset| asset.gzipped().map_or(asset.content.len(), |it| it.len());
+        let size = |asset: &Asset| {
+            asset
+                .gzipped()
+                .map_or(asset.content.len(), |gzipped| gzipped.len())
+        };
         let loaded = FILES.values().filter(is_loaded);
         let sizes: BTreeMap<_, _> = loaded.map(|asset| (asset.name, size(asset))).collect();
         assert!(sizes.values().sum::<usize>() <= 200_000, "{sizes:#?}");

@@ -66,36 +66,57 @@ async fn handle(
     response.unwrap_or_else(|error| json::error_response(&error).map(Body::new))
 }
 
-async fn respond(
-    mut runs: RunServiceClient<Router>,
-    signer: UrlSigner,
-    request: Parts,
-) -> Result<Response, Error> {
-    let (selector, signed_hash, inline) = if is_download(request.uri.path()) {
-        (Some(parse_selector(&request.uri)), None, false)
-    } else {
+/// The file that a URL asks for.
+struct Download {
+    selector: Option<v1::ArtifactSelector>,
+    /// The content for which the URL was signed, if it is a signed one.
+    signed_hash: Option<String>,
+    inline: bool,
+}
+
+impl Download {
+    fn from_uri(uri: &Uri, signer: &UrlSigner) -> Result<Download, Error> {
+        if is_download(uri.path()) {
+            return Ok(Download {
+                selector: Some(parse_selector(uri)),
+                signed_hash: None,
+                inline: false,
+            });
+        }
+
         let ArtifactGrant {
             selector,
             sha256,
             inline,
             ..
-        } = signer.verify(&request.uri, clock::wall())?;
-        (selector, Some(sha256), inline)
-    };
+        } = signer.verify(uri, clock::wall())?;
+        Ok(Download {
+            selector,
+            signed_hash: Some(sha256),
+            inline,
+        })
+    }
+}
 
-    let lookup = call(
-        &request.extensions,
-        v1::GetArtifactRequest {
-            selector: selector.clone(),
-        },
-    );
+async fn respond(
+    mut runs: RunServiceClient<Router>,
+    signer: UrlSigner,
+    request: Parts,
+) -> Result<Response, Error> {
+    let download = Download::from_uri(&request.uri, &signer)?;
+    let lookup = v1::GetArtifactRequest {
+        selector: download.selector.clone(),
+    };
     let found = runs
-        .get_artifact(lookup)
+        .get_artifact(call(&request.extensions, lookup))
         .await
         .map_err(|status| from_status(&status))?;
     let artifact = found.into_inner().artifact.unwrap_or_default();
     let content = stored_content(&artifact)?;
-    if signed_hash.is_some_and(|hash| hash != artifact.sha256) {
+    if download
+        .signed_hash
+        .is_some_and(|hash| hash != artifact.sha256)
+    {
         let message = format!("`{}` has changed since this URL was created", artifact.path);
         return Err(
             Error::new(Code::NotFound, message).with_help("open the file in the web UI again")
@@ -104,30 +125,13 @@ async fn respond(
 
     let tag = format!("\"{}\"", content.hash);
     let size = content.size;
-    let name = file_name(&artifact);
-    let (kind, content_type, policy) = match inline_type(name).filter(|_| inline) {
-        Some(content_type) => ("inline", content_type, INLINE_POLICY),
-        None => ("attachment", "application/octet-stream", ATTACHMENT_POLICY),
-    };
-    let headers = [
-        (header::ETAG, tag.clone()),
-        (header::CONTENT_TYPE, content_type.to_owned()),
-        (
-            header::CONTENT_DISPOSITION,
-            format!("{kind}; {}", name_parameters(name)),
-        ),
-        (header::CONTENT_SECURITY_POLICY, policy.to_owned()),
-    ];
-
+    let headers = content_headers(file_name(&artifact), &tag, download.inline);
     let (status, range, content_range) = match select(&request.headers, &tag, size) {
         Selected::Whole => (StatusCode::OK, 0..size, None),
         Selected::Part(range) => {
             let text = format!("bytes {}-{}/{size}", range.start, range.end - 1);
-            (
-                StatusCode::PARTIAL_CONTENT,
-                range,
-                Some([(header::CONTENT_RANGE, text)]),
-            )
+            let content_range = [(header::CONTENT_RANGE, text)];
+            (StatusCode::PARTIAL_CONTENT, range, Some(content_range))
         }
         Selected::NotModified => {
             return Ok((StatusCode::NOT_MODIFIED, FIXED_HEADERS, headers).into_response());
@@ -139,33 +143,61 @@ async fn respond(
     };
 
     let length = range.end - range.start;
-    let mut body = Body::empty();
-    if request.method == Method::GET {
+    let body = if request.method == Method::GET {
         let read = v1::ReadArtifactRequest {
-            selector,
+            selector: download.selector,
             offset: range.start,
             length: Some(length),
         };
-        let chunks = runs.read_artifact(call(&request.extensions, read)).await;
-        let mut chunks = chunks.map_err(|status| from_status(&status))?.into_inner();
-        let first = chunks
-            .message()
-            .await
-            .map_err(|error| from_status(&error))?
-            .unwrap_or_default();
-        if first
-            .artifact
-            .as_ref()
-            .is_none_or(|read| read.sha256 != artifact.sha256)
-        {
-            let message = format!("a step has just replaced `{}`", artifact.path);
-            return Err(Error::new(Code::Busy, message).with_help("repeat the request"));
-        }
-        let chunks = tokio_stream::once(Ok(first)).chain(chunks);
-        body = Body::from_stream(chunks.map(|chunk| chunk.map(|chunk| chunk.data)));
-    }
+        read_body(&mut runs, call(&request.extensions, read), &artifact).await?
+    } else {
+        Body::empty()
+    };
     let length = [(header::CONTENT_LENGTH, length.to_string())];
     Ok((status, FIXED_HEADERS, headers, content_range, length, body).into_response())
+}
+
+fn content_headers(name: &OsStr, tag: &str, inline: bool) -> [(header::HeaderName, String); 4] {
+    let (kind, content_type, policy) = match inline_type(name) {
+        Some(content_type) if inline => ("inline", content_type, INLINE_POLICY),
+        _ => ("attachment", "application/octet-stream", ATTACHMENT_POLICY),
+    };
+    let disposition = format!("{kind}; {}", name_parameters(name));
+    [
+        (header::ETAG, tag.to_owned()),
+        (header::CONTENT_TYPE, content_type.to_owned()),
+        (header::CONTENT_DISPOSITION, disposition),
+        (header::CONTENT_SECURITY_POLICY, policy.to_owned()),
+    ]
+}
+
+/// Streams the content, unless it is no longer that of `artifact`.
+async fn read_body(
+    runs: &mut RunServiceClient<Router>,
+    read: tonic::Request<v1::ReadArtifactRequest>,
+    artifact: &v1::Artifact,
+) -> Result<Body, Error> {
+    let response = runs.read_artifact(read).await;
+    let mut chunks = response
+        .map_err(|status| from_status(&status))?
+        .into_inner();
+    let first = chunks
+        .message()
+        .await
+        .map_err(|status| from_status(&status))?
+        .unwrap_or_default();
+    if first
+        .artifact
+        .as_ref()
+        .is_none_or(|read| read.sha256 != artifact.sha256)
+    {
+        let message = format!("a step has just replaced `{}`", artifact.path);
+        return Err(Error::new(Code::Busy, message).with_help("repeat the request"));
+    }
+
+    let chunks = tokio_stream::once(Ok(first)).chain(chunks);
+    let data = chunks.map(|chunk| chunk.map(|chunk| chunk.data));
+    Ok(Body::from_stream(data))
 }
 
 pub(super) fn file_name(artifact: &v1::Artifact) -> &OsStr {
@@ -202,7 +234,7 @@ pub(super) fn call<M>(extensions: &Extensions, message: M) -> tonic::Request<M> 
     // Behind `dagmar ui`, the call leaves this process without its extensions.
     if let Some(name) = extensions
         .get::<Namespace>()
-        .and_then(|it| it.as_str().parse().ok())
+        .and_then(|namespace| namespace.as_str().parse().ok())
     {
         call.metadata_mut().insert(NAMESPACE_HEADER, name);
     }
@@ -216,7 +248,7 @@ fn parse_selector(uri: &Uri) -> v1::ArtifactSelector {
     let (path, raw_path) = path_to_wire(Path::new(OsStr::from_bytes(&path)));
     let mut parameters = uri.query().unwrap_or_default().split('&');
     let step = parameters
-        .find_map(|it| it.strip_prefix("step="))
+        .find_map(|parameter| parameter.strip_prefix("step="))
         .unwrap_or_default();
     let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let step = decode(&step.replace('+', " "));
@@ -231,8 +263,9 @@ fn parse_selector(uri: &Uri) -> v1::ArtifactSelector {
 /// The name in ASCII for simple clients, and in UTF-8 (RFC 6266).
 fn name_parameters(name: &OsStr) -> String {
     let name = name.to_string_lossy();
-    let is_safe = |it: char| it.is_ascii_alphanumeric() || " .-_+=,()[]".contains(it);
-    let ascii = name.replace(|it| !is_safe(it), "_");
+    let is_safe =
+        |character: char| character.is_ascii_alphanumeric() || " .-_+=,()[]".contains(character);
+    let ascii = name.replace(|character| !is_safe(character), "_");
     if ascii == name {
         return format!("filename=\"{ascii}\"");
     }
@@ -253,7 +286,7 @@ pub(super) fn is_unmodified(headers: &HeaderMap, tag: &str) -> bool {
     let lists = headers
         .get_all(header::IF_NONE_MATCH)
         .iter()
-        .filter_map(|it| it.to_str().ok());
+        .filter_map(|header| header.to_str().ok());
     let mut known = lists.flat_map(|list| list.split(',')).map(str::trim);
     known.any(|known| known == "*" || known.trim_start_matches("W/") == tag)
 }
@@ -265,7 +298,11 @@ fn select(headers: &HeaderMap, tag: &str, size: u64) -> Selected {
     let is_current = headers
         .get(header::IF_RANGE)
         .is_none_or(|known| known == tag);
-    let range = headers.get(header::RANGE).filter(|_| is_current);
+    if !is_current {
+        return Selected::Whole;
+    }
+
+    let range = headers.get(header::RANGE);
     match range.and_then(|range| parse_range(range.to_str().ok()?, size)) {
         None => Selected::Whole,
         Some(range) if range.is_empty() => Selected::Unsatisfiable,

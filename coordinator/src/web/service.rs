@@ -75,7 +75,7 @@ impl UiSource {
         };
         let first = || {
             grants
-                .filter(|it| it.cluster.is_none())?
+                .filter(|grants| grants.cluster.is_none())?
                 .namespaces
                 .keys()
                 .next()
@@ -114,11 +114,12 @@ impl WebService for WebGrpc {
                 .await?
                 .into_inner()
         } else {
-            let is_named = request.metadata().contains_key(NAMESPACE_HEADER);
-            self.source.access(
-                &Caller::of(extensions),
-                extensions.get().filter(|_| is_named),
-            )
+            let named = if request.metadata().contains_key(NAMESPACE_HEADER) {
+                extensions.get::<Namespace>()
+            } else {
+                None
+            };
+            self.source.access(&Caller::of(extensions), named)
         };
 
         let (source, location) = match &self.source {

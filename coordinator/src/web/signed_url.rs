@@ -88,10 +88,11 @@ impl UrlSigner {
     }
 
     fn signed_grant(&self, url: &Uri) -> Option<ArtifactGrant> {
-        let path = url
-            .path()
-            .strip_prefix(PREFIX)
-            .filter(|_| url.query().is_none())?;
+        if url.query().is_some() {
+            return None;
+        }
+
+        let path = url.path().strip_prefix(PREFIX)?;
         let [signature, grant, name] = path.split('/').collect::<Vec<_>>()[..] else {
             return None;
         };

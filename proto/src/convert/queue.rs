@@ -10,11 +10,11 @@ impl From<&v1::QueuedSteps> for Placement {
         let amounts = group
             .resources
             .iter()
-            .map(|it| (it.name.clone(), it.amount));
+            .map(|resource| (resource.name.clone(), resource.amount));
         let requires = group
             .labels
             .iter()
-            .map(|it| (it.key.clone(), it.value.clone()));
+            .map(|label| (label.key.clone(), label.value.clone()));
         Placement {
             amounts: amounts.collect(),
             requires: requires.collect(),

@@ -94,7 +94,7 @@ impl StartEncoder {
                 }),
                 in_place_snapshot: start
                     .in_place_snapshot
-                    .map_or_else(Vec::new, |it| it.0.to_vec()),
+                    .map_or_else(Vec::new, |snapshot| snapshot.0.to_vec()),
                 preceding_steps: start
                     .preceding_steps
                     .as_deref()

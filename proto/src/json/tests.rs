@@ -115,7 +115,7 @@ fn every_method_without_a_request_stream_is_described() {
         .as_ref()
         .unwrap()
         .all_messages()
-        .filter(|it| it.is_map_entry())
+        .filter(|message| message.is_map_entry())
     {
         assert!(
             schemas[entry.full_name()].is_null(),

@@ -171,8 +171,8 @@ impl Step {
     /// is a list, or a parameter such as `"$rates"`. The first key varies slowest.
     pub fn matrix<'a>(dimensions: impl IntoIterator<Item = (&'a str, Json)>, steps: Steps) -> Self {
         let dimensions = dimensions.into_iter();
-        let keys = dimensions.fold(Keys::default(), |keys, (key, it)| {
-            keys.set(key, it.to_string())
+        let keys = dimensions.fold(Keys::default(), |keys, (key, values)| {
+            keys.set(key, values.to_string())
         });
         let step = Step(Keys::default())
             .with("type", "map")

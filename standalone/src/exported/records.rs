@@ -195,7 +195,7 @@ impl StepRecords {
         let outputs = self.steps.values().flat_map(|step| &step.node.outputs);
         outputs
             .filter(|(key, _)| kind.matches(key))
-            .try_for_each(|it| references.value(&it.0, &it.1))
+            .try_for_each(|(key, value)| references.value(key, value))
     }
 
     /// Copies the output of all steps to the log segments in `directory`, and updates the records
@@ -213,7 +213,7 @@ impl StepRecords {
                 .node
                 .attempts
                 .iter_mut()
-                .filter_map(|it| it.log.as_mut());
+                .filter_map(|attempt| attempt.log.as_mut());
             for location in locations {
                 location.segment = number;
             }

@@ -303,6 +303,14 @@ impl ExportedRun {
         }
     }
 
+    /// Cancels the run. Returns false if that fails, as it does once the run has ended.
+    fn request_stop(&self, process: &ExportedProcess) -> Result<bool, Error> {
+        let request = new_request_id()?;
+        let reason = Cancellation::automatic(STOP_REASON);
+        let runs = process.engine.runs();
+        Ok(runs.cancel(&self.submission.run, request, &reason).is_ok())
+    }
+
     /// Waits for a step to end while forwarding its output. A signal or the deadline stops it.
     fn wait_for_step(
         &self,
@@ -324,17 +332,6 @@ impl ExportedRun {
         };
         let deadline = self.time_left().map_or_else(never, after);
         let mut is_stopped = false;
-
-        // The request fails if the run has already ended.
-        let cancel = || {
-            new_request_id().map(|id| {
-                process
-                    .engine
-                    .runs()
-                    .cancel(run, id, &Cancellation::automatic(STOP_REASON))
-                    .is_ok()
-            })
-        };
 
         loop {
             select! {
@@ -360,18 +357,20 @@ impl ExportedRun {
                     _ => {}
                 },
                 recv(process.foreign_steps) -> step => {
-                    if let Some(step) = step.ok().filter(|it| self.graph.precedes(it, path)) {
+                    if let Ok(step) = step
+                        && self.graph.precedes(&step, path)
+                    {
                         return Ok(Replay::MissingRecord(step));
                     }
                 },
                 recv(signals) -> signal => {
                     if signal.is_ok() {
-                        cancel()?;
+                        self.request_stop(process)?;
                         is_stopped = true;
                     }
                     signals = never();
                 },
-                recv(deadline) -> _ => is_stopped |= cancel()?,
+                recv(deadline) -> _ => is_stopped |= self.request_stop(process)?,
                 recv(fragments) -> fragment => match fragment {
                     Ok(Ok(fragment)) => output.forward(&fragment),
                     _ => fragments = never(),

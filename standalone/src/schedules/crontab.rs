@@ -36,10 +36,10 @@ fn line(name: &str, schedule: &Schedule, program: &Path) -> String {
     let program = shell_quote(&program.display().to_string()).replace('%', "\\%");
     match &schedule.time_zone {
         Some(zone) => {
-            let minutes = schedule.cron.as_str().split(' ').next();
-            let minutes = minutes
-                .filter(|_| has_whole_hour_offset(zone))
-                .unwrap_or("*");
+            let minutes = match schedule.cron.as_str().split(' ').next() {
+                Some(minutes) if has_whole_hour_offset(zone) => minutes,
+                _ => "*",
+            };
             format!("{minutes} * * * * {program} schedule start {name} --if-due")
         }
         None => format!("{} {program} schedule start {name}", schedule.cron.as_str()),

@@ -101,7 +101,7 @@ pub fn check(bytes: &[u8]) {
     for Entry { path, kind } in tree.entries() {
         assert!(
             path.components()
-                .all(|it| matches!(it, Component::Normal(_))),
+                .all(|component| matches!(component, Component::Normal(_))),
             "{path:?}"
         );
         assert_eq!(tree.below(path).len(), 1, "{path:?} has entries below it");

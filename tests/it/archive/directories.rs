@@ -41,7 +41,7 @@ fn listed(run_log: &Json, step: &str) -> Vec<String> {
     let text = |entry: &Json, field: &str| entry[field].as_str().expect("a string").to_owned();
     entries
         .iter()
-        .map(|it| format!("{} {}", text(it, "stage"), text(it, "name")))
+        .map(|entry| format!("{} {}", text(entry, "stage"), text(entry, "name")))
         .collect()
 }
 
@@ -98,7 +98,8 @@ fn a_cluster_lists_compares_and_retains_the_files_of_directories() {
 
 #[test]
 fn an_export_leaves_out_files_that_only_share_a_pack() {
-    let (project, other) = (project(), project());
+    let other = project();
+    let project = project();
     // The outputs of one run would be in the snapshot of the next.
     for project in [&project, &other].iter() {
         project.write(".gitignore", "out\n");
@@ -149,7 +150,8 @@ fn an_export_leaves_out_files_that_only_share_a_pack() {
 
 #[test]
 fn a_run_without_its_listings_shows_the_directory_and_is_not_retried() {
-    let (project, other) = (project(), project());
+    let other = project();
+    let project = project();
     assert_exit(project.dagmar(&["run", "--run-id", "r"]), 1, &[]);
     let file = other.path("r.tar").display().to_string();
     assert_exit(
@@ -177,7 +179,7 @@ fn a_retry_restores_a_directory_unless_a_file_in_it_was_edited() {
     // An edit within a few milliseconds would count as the work of a step.
     let later = SystemTime::now() + Duration::from_secs(60);
     File::open(project.path("out/own"))
-        .and_then(|it| it.set_modified(later))
+        .and_then(|file| file.set_modified(later))
         .unwrap();
     let retry = || project.dagmar(&["retry", "r", "--keep-successful"]);
     assert_exit(retry(), 2, &["out/own has local changes"]);

@@ -144,11 +144,11 @@ steps:
         assert!(
             files
                 .iter()
-                .any(|it| it["path"] == "other" && it["access"] == "read"),
+                .any(|file| file["path"] == "other" && file["access"] == "read"),
             "{trace}"
         );
         assert!(
-            files.iter().any(|it| it["is_in_project"] == false),
+            files.iter().any(|file| file["is_in_project"] == false),
             "{trace}"
         );
     }

@@ -276,7 +276,10 @@ fn a_new_secret_is_a_change_and_a_file_with_it_is_never_stored() {
             .command(&["run", "--run-id", name])
             .env("KEY", secret)
             .output();
-        assert!(run.as_ref().is_ok_and(|it| it.status.success()), "{run:?}");
+        assert!(
+            run.as_ref().is_ok_and(|output| output.status.success()),
+            "{run:?}"
+        );
         project.run_log(name).expect("the run has a log")["parameters"]["token"].clone()
     };
 

@@ -26,11 +26,11 @@ fn an_edited_input_is_a_miss_and_stays() {
 
         let raw = project.path("data/raw.csv");
         let modified = fs::metadata(&raw)
-            .and_then(|it| it.modified())
+            .and_then(|metadata| metadata.modified())
             .expect("it has a time");
         project.write("data/raw.csv", "d\nc\n");
         File::open(&raw)
-            .and_then(|it| it.set_modified(modified))
+            .and_then(|file| file.set_modified(modified))
             .expect("it is ours");
         assert_eq!(
             project.dagmar(&["run", "--dry-run"]).out,

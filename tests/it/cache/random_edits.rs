@@ -143,11 +143,11 @@ impl Outcome {
         let outputs = run
             .tasks()
             .into_iter()
-            .map(|it| (it["path"].to_string(), it["outputs"].clone()));
+            .map(|task| (task["path"].to_string(), task["outputs"].clone()));
         let logs = project.dagmar(&["logs", &run.id]).out;
         let mut log_lines = Vec::from_iter(
             logs.lines()
-                .filter(|it| it.contains(" | "))
+                .filter(|line| line.contains(" | "))
                 .map(str::to_owned),
         );
         log_lines.sort();

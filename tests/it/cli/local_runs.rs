@@ -31,7 +31,7 @@ fn every_example_succeeds() {
         .expect("there are examples")
         .flatten();
     let count = entries
-        .filter(|it| it.file_name().to_string_lossy().ends_with(".yaml"))
+        .filter(|entry| entry.file_name().to_string_lossy().ends_with(".yaml"))
         .count();
     assert_eq!(count, examples.len(), "each example has its row here");
 

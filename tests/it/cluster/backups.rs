@@ -42,7 +42,7 @@ fn a_single_coordinator_is_restored_from_its_store() {
         store
             .list(dir)
             .into_iter()
-            .filter(|it| !it.contains('#'))
+            .filter(|key| !key.contains('#'))
             .max()
     };
 

@@ -34,7 +34,8 @@ fn a_file_sets_the_flags_of_a_worker_and_the_command_line_wins() {
     ];
     let _worker = cluster.project.start(&flags);
     let listed = wait_until("the worker has joined", || {
-        Some(cluster.dagmar(&["worker", "ls", "-o", "json"]).out).filter(|it| it.contains("given"))
+        Some(cluster.dagmar(&["worker", "ls", "-o", "json"]).out)
+            .filter(|listing| listing.contains("given"))
     });
     assert!(
         listed.contains("a100") && !listed.contains("gpu-1"),

@@ -104,7 +104,9 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
     let id = |address: &str| {
         let output = cluster.dagmar(&["cluster", "members", "-o", "json"], &first);
         let members: Vec<Json> = serde_json::from_str(&output.out).expect("it is JSON");
-        let found = members.into_iter().find(|it| it["address"] == address);
+        let found = members
+            .into_iter()
+            .find(|member| member["address"] == address);
         found.expect("it exists")["id"].clone()
     };
 
@@ -317,7 +319,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
         let members: Vec<Json> = serde_json::from_str(&output.out).ok()?;
         members
             .iter()
-            .any(|it| it["reachable"] == false)
+            .any(|member| member["reachable"] == false)
             .then_some(())
     });
     let output = cluster.dagmar(&["cluster", "remove", &public], &first);
@@ -373,10 +375,12 @@ fn one_coordinator_grows_to_three_and_its_runs_continue() {
     fs::create_dir(cluster.project.path("store")).expect("the directory is writable");
     let start = |(data_dir, listen): (&str, &String)| {
         fs::create_dir_all(cluster.project.path(data_dir)).expect("the directory is writable");
-        for name in PROVISIONED_FILES[..2].iter().filter(|_| data_dir != "c") {
-            let from = format!("c/{name}");
-            let to = format!("{data_dir}/{name}");
-            fs::copy(cluster.project.path(&from), cluster.project.path(&to)).expect("it exists");
+        if data_dir != "c" {
+            for name in &PROVISIONED_FILES[..2] {
+                let from = cluster.project.path(&format!("c/{name}"));
+                let to = cluster.project.path(&format!("{data_dir}/{name}"));
+                fs::copy(from, to).expect("it exists");
+            }
         }
         let arguments = ["coordinator", "--data", data_dir, "--listen", listen];
         cluster

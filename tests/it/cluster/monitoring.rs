@@ -58,7 +58,7 @@ fn the_docs_the_rules_and_the_dashboard_use_the_metrics_that_exist() {
         for name in metric_names(&query) {
             let histogram = name
                 .strip_suffix("_bucket")
-                .map(|it| format!("# TYPE {it} histogram"));
+                .map(|histogram| format!("# TYPE {histogram} histogram"));
             let exists = histogram.map_or(exported.contains(name), |line| scrapes.contains(&line));
             assert!(exists, "no daemon exports {name}: {query}");
         }

@@ -59,8 +59,8 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     wait_until("two runs are in the store", || {
         is_stored("ends").and(is_stored("later"))
     });
-    for it in ["coordinator-1", "coordinator-2", "coordinator-3"].iter() {
-        cluster.destroy(it);
+    for name in ["coordinator-1", "coordinator-2", "coordinator-3"].iter() {
+        cluster.destroy(name);
     }
 
     let restore = |data| {

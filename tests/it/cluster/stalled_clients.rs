@@ -229,7 +229,7 @@ fn stalled_uploads_and_idle_followers_neither_exhaust_nor_leak_threads() {
     let threads = |name: &str| {
         let tasks = coordinator_proc_entries(&cluster.project, "task").into_iter();
         let names = tasks.filter_map(|task| fs::read_to_string(task.join("comm")).ok());
-        names.filter(|it| it.trim() == name).count()
+        names.filter(|thread| thread.trim() == name).count()
     };
 
     let followers = (

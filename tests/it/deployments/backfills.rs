@@ -9,20 +9,20 @@ const RANGE: &str = "2026-01-01..2026-01-03";
 
 #[test]
 fn a_backfill_selects_partitions_and_steps() {
-    let it = Deployer::new();
+    let deployer = Deployer::new();
     let steps = "steps:
   extract: {command: 'echo extract $day >> DIR/log'}
   load: {needs: [extract], command: 'echo load $day >> DIR/log; test ! -e DIR/broken-$day'}";
-    it.deploy("daily", &format!("{DAILY}{steps}"), &[]);
-    assert_success(it.dagmar("run daily -p day=2026-01-02"));
-    it.take_log();
+    deployer.deploy("daily", &format!("{DAILY}{steps}"), &[]);
+    assert_success(deployer.dagmar("run daily -p day=2026-01-02"));
+    deployer.take_log();
 
-    let plan = it.json(&format!("backfill daily {RANGE} --missing --dry-run"));
+    let plan = deployer.json(&format!("backfill daily {RANGE} --missing --dry-run"));
     assert_eq!(of_partitions(&plan, "key"), ["2026-01-01", "2026-01-03"]);
-    assert_eq!(it.json("backfill ls"), json!([]));
+    assert_eq!(deployer.json("backfill ls"), json!([]));
 
-    it.cluster.project.write("broken-2026-01-03", "");
-    let missing = it.dagmar(&format!("backfill daily {RANGE} --missing --max 1 --wait"));
+    deployer.cluster.project.write("broken-2026-01-03", "");
+    let missing = deployer.dagmar(&format!("backfill daily {RANGE} --missing --max 1 --wait"));
     assert!(
         missing.out.contains("1 of 2 done, 1 failed, 1 skipped"),
         "{missing:?}"
@@ -39,23 +39,23 @@ fn a_backfill_selects_partitions_and_steps() {
         "extract 2026-01-03",
         "load 2026-01-03",
     ];
-    assert_eq!(it.take_log(), expected);
+    assert_eq!(deployer.take_log(), expected);
 
-    it.cluster.project.remove("broken-2026-01-03");
-    let failed = it.json(&format!("backfill daily {RANGE} --failed --wait"));
+    deployer.cluster.project.remove("broken-2026-01-03");
+    let failed = deployer.json(&format!("backfill daily {RANGE} --failed --wait"));
     assert_eq!(failed["backfill"]["succeeded"], 1);
-    assert_eq!(it.take_log(), expected[2..]);
-    assert!(it.json(&format!("backfill daily {RANGE} --failed"))["backfill"].is_null());
+    assert_eq!(deployer.take_log(), expected[2..]);
+    assert!(deployer.json(&format!("backfill daily {RANGE} --failed"))["backfill"].is_null());
 
-    assert_success(it.dagmar(&format!(
+    assert_success(deployer.dagmar(&format!(
         "backfill daily {RANGE} --step load --max 1 --wait"
     )));
     assert_eq!(
-        it.take_log(),
+        deployer.take_log(),
         ["load 2026-01-01", "load 2026-01-02", "load 2026-01-03"]
     );
     assert_exit(
-        it.dagmar("backfill daily 2025-12-31..2026-01-02"),
+        deployer.dagmar("backfill daily 2025-12-31..2026-01-02"),
         2,
         &["first partition"],
     );
@@ -63,8 +63,8 @@ fn a_backfill_selects_partitions_and_steps() {
 
 #[test]
 fn a_backfill_keeps_its_limit_and_can_be_paused_and_cancelled() {
-    let it = Deployer::new();
-    it.deploy(
+    let deployer = Deployer::new();
+    deployer.deploy(
         "daily",
         &format!("{DAILY}steps: {{ask: {{type: approval}}}}"),
         &[],
@@ -72,21 +72,28 @@ fn a_backfill_keeps_its_limit_and_can_be_paused_and_cancelled() {
     let range = "2026-01-01..2026-01-04";
     let wait_for = |states: [&str; 4]| {
         let show = format!("daily --partitions {range}");
-        it.wait_for(&show, |shown| of_partitions(shown, "state") == states);
+        deployer.wait_for(&show, |shown| of_partitions(shown, "state") == states);
     };
-    let id = it.json(&format!("backfill daily {range} --max 2"))["backfill"]["id"].clone();
+    let id = deployer.json(&format!("backfill daily {range} --max 2"))["backfill"]["id"].clone();
     wait_for(["running", "running", "missing", "missing"]);
 
-    assert_eq!(it.json(&format!("backfill pause {id}"))["state"], "paused");
-    it.approve("daily-2026-01-01");
+    assert_eq!(
+        deployer.json(&format!("backfill pause {id}"))["state"],
+        "paused"
+    );
+    deployer.approve("daily-2026-01-01");
     wait_for(["succeeded", "running", "missing", "missing"]);
-    assert_eq!(it.json("backfill ls daily")[0]["running"], 1);
+    assert_eq!(deployer.json("backfill ls daily")[0]["running"], 1);
 
-    assert_success(it.dagmar(&format!("backfill resume {id}")));
+    assert_success(deployer.dagmar(&format!("backfill resume {id}")));
     wait_for(["succeeded", "running", "running", "missing"]);
 
-    assert_success(it.dagmar(&format!("backfill cancel {id}")));
-    assert_exit(it.dagmar(&format!("backfill wait {id}")), 3, &[]);
+    assert_success(deployer.dagmar(&format!("backfill cancel {id}")));
+    assert_exit(deployer.dagmar(&format!("backfill wait {id}")), 3, &[]);
     wait_for(["succeeded", "cancelled", "cancelled", "missing"]);
-    assert_exit(it.dagmar("backfill wait 99"), 7, &["backfill 99 not found"]);
+    assert_exit(
+        deployer.dagmar("backfill wait 99"),
+        7,
+        &["backfill 99 not found"],
+    );
 }

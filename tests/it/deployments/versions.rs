@@ -14,14 +14,14 @@ steps: {load: {command: 'echo $(cat code.txt) $target $rows >> DIR/log'}}
 
 #[test]
 fn versions_keep_their_code_and_parameters() {
-    let it = Deployer::new();
+    let deployer = Deployer::new();
     let run = |line: &str| {
-        assert_success(it.dagmar(line));
-        it.take_log()
+        assert_success(deployer.dagmar(line));
+        deployer.take_log()
     };
-    it.checkout.write("code.txt", "old");
-    it.checkout.write(".values.yaml", "rows: 5");
-    let first = it.deploy(
+    deployer.checkout.write("code.txt", "old");
+    deployer.checkout.write(".values.yaml", "rows: 5");
+    let first = deployer.deploy(
         "etl",
         ETL,
         &["-p", "target=prod", "--params", ".values.yaml"],
@@ -32,9 +32,10 @@ fn versions_keep_their_code_and_parameters() {
     );
 
     // Neither the spelling of the path nor a variable of the shell is a change.
-    let mut again = it
-        .checkout
-        .command(&["deploy", "./etl.yaml", "--on", &it.cluster.address]);
+    let mut again =
+        deployer
+            .checkout
+            .command(&["deploy", "./etl.yaml", "--on", &deployer.cluster.address]);
     let again = again.env("DAGMAR_PRM_rows", "9").output().unwrap();
     assert!(
         again
@@ -43,11 +44,14 @@ fn versions_keep_their_code_and_parameters() {
         "{again:?}"
     );
 
-    it.checkout.write("code.txt", "new");
-    assert_eq!(it.deploy("etl", ETL, &["--dry-run"])["is_changed"], true);
-    assert_eq!(it.json("pipeline ls")[0]["version"], 1);
+    deployer.checkout.write("code.txt", "new");
+    assert_eq!(
+        deployer.deploy("etl", ETL, &["--dry-run"])["is_changed"],
+        true
+    );
+    assert_eq!(deployer.json("pipeline ls")[0]["version"], 1);
 
-    let second = it.deploy("etl", ETL, &[]);
+    let second = deployer.deploy("etl", ETL, &[]);
     assert_eq!(
         second["kept_parameters"],
         json!({ "rows": 5, "target": "prod" })
@@ -55,23 +59,26 @@ fn versions_keep_their_code_and_parameters() {
     assert_ne!(second["changes"], json!([]));
 
     // No run refers to the code of either version yet.
-    assert_success(it.dagmar("catalog gc --older-than 0s"));
+    assert_success(deployer.dagmar("catalog gc --older-than 0s"));
     assert_eq!(run("run etl"), ["new prod 5"]);
     assert_eq!(
-        it.deploy("etl", ETL, &["--unset", "target"])["pipeline"]["version"],
+        deployer.deploy("etl", ETL, &["--unset", "target"])["pipeline"]["version"],
         3
     );
     assert_eq!(run("run etl -p rows=7"), ["new dev 7"]);
-    assert_eq!(it.json("pipeline rollback etl")["pipeline"]["version"], 2);
     assert_eq!(
-        it.json("pipeline rollback etl --to 1")["pipeline"]["version"],
+        deployer.json("pipeline rollback etl")["pipeline"]["version"],
+        2
+    );
+    assert_eq!(
+        deployer.json("pipeline rollback etl --to 1")["pipeline"]["version"],
         1
     );
     assert_eq!(run("run etl --run-id last"), ["old prod 5"]);
     assert_eq!(run("run etl -p rows=8 --run-id eight"), ["old prod 8"]);
     assert_eq!(run("run --from eight -p target=qa"), ["old qa 8"]);
 
-    let shown = it.dagmar("pipeline show etl").out;
+    let shown = deployer.dagmar("pipeline show etl").out;
     assert!(
         shown.contains("1 (current)") && shown.contains("target=prod"),
         "{shown}"
@@ -79,20 +86,20 @@ fn versions_keep_their_code_and_parameters() {
 
     let other = TestProject::with("name: etl\nsteps: {a: {command: echo}}");
     assert_exit(
-        other.dagmar(&["deploy", "--on", &it.cluster.address]),
+        other.dagmar(&["deploy", "--on", &deployer.cluster.address]),
         0,
         &["was deployed from"],
     );
 
-    assert_success(it.dagmar("pipeline rm etl"));
-    assert_eq!(it.json("pipeline ls"), json!([]));
-    assert_exit(it.dagmar("run etl"), 7, &["etl"]);
-    assert_success(it.dagmar("show last"));
+    assert_success(deployer.dagmar("pipeline rm etl"));
+    assert_eq!(deployer.json("pipeline ls"), json!([]));
+    assert_exit(deployer.dagmar("run etl"), 7, &["etl"]);
+    assert_success(deployer.dagmar("show last"));
 }
 
 #[test]
 fn a_run_starts_by_name_and_once_for_each_key() {
-    let it = Deployer::new();
+    let deployer = Deployer::new();
     let padding = "x".repeat(1_000);
     let steps =
         (0..80).map(|n| format!("  s{n}: {{needs: [ask], command: 'true {n}{padding}'}}\n"));
@@ -100,45 +107,52 @@ fn a_run_starts_by_name_and_once_for_each_key() {
         "steps:\n  ask: {{type: approval}}\n{}",
         steps.collect::<String>()
     );
-    it.deploy("large", &large, &[]);
-    assert_success(it.dagmar("run large --detach"));
+    deployer.deploy("large", &large, &[]);
+    assert_success(deployer.dagmar("run large --detach"));
 
     let greet = "parameters: {who: {type: string}}\nsteps: {a: {command: 'echo $who >> DIR/log'}}";
-    it.deploy("greet", greet, &[]);
+    deployer.deploy("greet", greet, &[]);
     assert_exit(
-        it.checkout.dagmar(&[
+        deployer.checkout.dagmar(&[
             "deploy",
             "greet.yaml",
             "-p",
             "woh=x",
             "--on",
-            &it.cluster.address,
+            &deployer.cluster.address,
         ]),
         2,
         &["no parameter woh"],
     );
-    assert_exit(it.dagmar("run greet"), 2, &["who"]);
-    assert_exit(it.dagmar("run greet -p who"), 2, &["expected name=value"]);
+    assert_exit(deployer.dagmar("run greet"), 2, &["who"]);
     assert_exit(
-        it.dagmar("run greet --params absent.yaml"),
+        deployer.dagmar("run greet -p who"),
+        2,
+        &["expected name=value"],
+    );
+    assert_exit(
+        deployer.dagmar("run greet --params absent.yaml"),
         2,
         &["absent.yaml"],
     );
     assert_exit(
-        it.dagmar("run greet --step a"),
+        deployer.dagmar("run greet --step a"),
         2,
         &["--step does not apply"],
     );
 
-    it.cluster.project.write("values.yaml", "who: 'Ada L.'");
-    assert_success(it.dagmar("run greet --params values.yaml"));
-    assert_eq!(it.take_log(), ["Ada L."]);
+    deployer
+        .cluster
+        .project
+        .write("values.yaml", "who: 'Ada L.'");
+    assert_success(deployer.dagmar("run greet --params values.yaml"));
+    assert_eq!(deployer.take_log(), ["Ada L."]);
 
-    let token = it.cluster.project.read("c/token");
+    let token = deployer.cluster.project.read("c/token");
     let body = r#"{"name": "greet", "parameters": {"who": "hook"}, "idempotencyKey": "k"}"#;
     let call = || {
         let stream = post(
-            &it.cluster.address,
+            &deployer.cluster.address,
             token.trim(),
             "PipelineService/StartPipeline",
             body,
@@ -147,7 +161,7 @@ fn a_run_starts_by_name_and_once_for_each_key() {
     };
 
     let responses = [call(), call()];
-    let repeated = it.json("run greet -p who=hook --idempotency-key k --detach");
+    let repeated = deployer.json("run greet -p who=hook --idempotency-key k --detach");
     assert_eq!(repeated["is_duplicate"], true);
 
     let run = repeated["run_id"].as_str().unwrap();
@@ -155,12 +169,14 @@ fn a_run_starts_by_name_and_once_for_each_key() {
         responses.iter().all(|response| response.contains(run)),
         "{responses:?}"
     );
-    assert_success(it.dagmar(&format!("wait {run}")));
+    assert_success(deployer.dagmar(&format!("wait {run}")));
     assert_ne!(
-        it.dagmar("run greet -p who=other --idempotency-key k").code,
+        deployer
+            .dagmar("run greet -p who=other --idempotency-key k")
+            .code,
         Some(0)
     );
-    assert_eq!(it.take_log(), ["hook"]);
+    assert_eq!(deployer.take_log(), ["hook"]);
 
     let program = "import dagmar as dg
 @dg.task
@@ -170,29 +186,29 @@ def double(n: int) -> int:
 def doubled(n: int) -> int:
     return double(n)
 ";
-    it.checkout.write("flow.py", program);
-    let deployed = parse(it.in_checkout(&["deploy", "flow.py", "-o", "json"]));
+    deployer.checkout.write("flow.py", program);
+    let deployed = parse(deployer.in_checkout(&["deploy", "flow.py", "-o", "json"]));
     assert_eq!(deployed["pipeline"]["name"], "doubled");
-    assert_success(it.dagmar("run doubled -p n=2"));
+    assert_success(deployer.dagmar("run doubled -p n=2"));
 }
 
 #[test]
 fn a_retry_keeps_the_version_and_the_partition() {
-    let it = Deployer::new();
+    let deployer = Deployer::new();
     let version = |command: &str| format!("{DAILY}steps: {{a: {{command: '{command}'}}}}");
-    it.deploy("daily", &version("echo one $day >> DIR/log; false"), &[]);
-    assert_exit(it.dagmar("run daily -p day=2026-01-06"), 1, &[]);
+    deployer.deploy("daily", &version("echo one $day >> DIR/log; false"), &[]);
+    assert_exit(deployer.dagmar("run daily -p day=2026-01-06"), 1, &[]);
 
-    it.deploy("daily", &version("echo two $day >> DIR/log"), &[]);
+    deployer.deploy("daily", &version("echo two $day >> DIR/log"), &[]);
     // Not even in the checkout does the retry use the working tree.
-    assert_exit(it.in_checkout(&["retry", "daily-2026-01-06"]), 1, &[]);
-    assert_success(it.dagmar("retry daily-2026-01-06 --latest"));
+    assert_exit(deployer.in_checkout(&["retry", "daily-2026-01-06"]), 1, &[]);
+    assert_success(deployer.dagmar("retry daily-2026-01-06 --latest"));
     assert_eq!(
-        it.take_log(),
+        deployer.take_log(),
         ["one 2026-01-06", "one 2026-01-06", "two 2026-01-06"]
     );
 
-    let shown = it.json("pipeline show daily --partitions 2026-01-06");
+    let shown = deployer.json("pipeline show daily --partitions 2026-01-06");
     assert_eq!(shown["partitions"][0]["state"], "succeeded");
     assert_eq!(shown["partitions"][0]["run"]["version"], 2);
 }

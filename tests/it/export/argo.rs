@@ -268,7 +268,8 @@ fn parameters_and_names_arrive_as_they_were_written() {
 #[test]
 fn a_pod_that_is_stopped_leaves_its_output_and_closing_steps_get_their_secrets() {
     // Argo signals the first process of a pod, or all of them.
-    ["", "$PPID 0"].into_iter().for_each(check_stop);
+    check_stop("");
+    check_stop("$PPID 0");
 }
 
 fn check_stop(others: &str) {

@@ -294,7 +294,7 @@ fn a_run_selects_what_the_operator_has_defined() {
     ]);
     let rows = || cluster.project.read_bytes("", "runs.db");
     wait_until("the database has the run", || {
-        rows().windows(7).position(|it| it == b"SUCCESS")
+        rows().windows(7).position(|window| window == b"SUCCESS")
     });
     let record = cluster.dagmar(&["show", "r", "-o", "json"]).out;
     assert!(

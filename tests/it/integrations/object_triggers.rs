@@ -86,7 +86,7 @@ fn each_new_object_starts_one_run_across_a_restart() {
     let runs = wait_for_runs(&cluster, 2);
     let objects: Vec<_> = runs
         .iter()
-        .map(|it| it["deployment"]["object"].as_str())
+        .map(|run| run["deployment"]["object"].as_str())
         .collect();
     let expected = ["first", "sub/second"].map(|name| format!("{url}/{name}"));
     assert_eq!(objects, expected.each_ref().map(|url| Some(url.as_str())));

@@ -45,7 +45,7 @@ fn wait_for_reason(project: &TestProject, run: &str, text: &str) {
             "{run} did not wait"
         );
         assert!(
-            project.live_runs().iter().any(|it| it == run) || why.code != Some(0),
+            project.live_runs().iter().any(|live| live == run) || why.code != Some(0),
             "{run} has ended"
         );
         why.out.contains(text).then_some(())
@@ -321,7 +321,7 @@ fn of_two_nested_runs_that_wait_for_each_other_one_fails() {
     }
 
     let mut ended = runs.map(RunningCommand::wait);
-    ended.sort_by_key(|it| it.code);
+    ended.sort_by_key(|output| output.code);
     assert_eq!(
         (ended[0].code, ended[1].code),
         (Some(0), Some(1)),

@@ -125,7 +125,7 @@ fn markers_in_a_parameter_are_uploaded_only_for_their_author() {
                 .service
                 .submit(submission.into())
                 .err()
-                .map(|it| it.code),
+                .map(|error| error.code),
             Some(Code::Usage)
         );
     });

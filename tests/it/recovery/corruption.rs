@@ -117,8 +117,10 @@ fn corrupt_each_file(
     for file in files(&project.path(dir)) {
         let length = fs::metadata(&file).map_or(0, |found| found.len() as usize);
         // A task's input files are rewritten for each attempt, and a lock has no content.
-        let is_read =
-            !file.ends_with("log/lock") && !file.components().any(|it| it.as_os_str() == "tasks");
+        let is_read = !file.ends_with("log/lock")
+            && !file
+                .components()
+                .any(|component| component.as_os_str() == "tasks");
         if length == 0 || !is_read {
             continue;
         }
@@ -390,7 +392,7 @@ steps:
     let texts = files(&project.path(".dagmar/catalog"));
     let text = texts
         .iter()
-        .find(|file| fs::metadata(file).is_ok_and(|it| it.len() > 20_000));
+        .find(|file| fs::metadata(file).is_ok_and(|metadata| metadata.len() > 20_000));
     FileCorruption::Flipped { at: 9, by: 1 }.apply(text.expect("the value has a file"));
     project.write("ok", "");
     let failed = project.dagmar(&["retry", "r"]);

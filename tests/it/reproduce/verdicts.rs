@@ -40,7 +40,9 @@ steps:
         assert_eq!(report["verdict"], "different");
 
         let outputs = report["outputs"].as_array().unwrap().iter();
-        let different: Vec<_> = outputs.filter(|it| it["result"] == "different").collect();
+        let different: Vec<_> = outputs
+            .filter(|output| output["result"] == "different")
+            .collect();
         assert!(
             matches!(&different[..], [output] if output["name"] == "file noise"),
             "{report}"

@@ -82,7 +82,7 @@ fn a_reused_result_overwrites_no_edited_file() {
     // An edit within a few milliseconds would count as the work of a step.
     let later = SystemTime::now() + Duration::from_secs(60);
     File::open(project.path("r.md"))
-        .and_then(|it| it.set_modified(later))
+        .and_then(|file| file.set_modified(later))
         .expect("the file is writable");
     for command in [
         "retry r",

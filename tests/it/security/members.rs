@@ -112,8 +112,14 @@ fn roles_and_revocations_apply_to_existing_credentials_and_survive_a_restart() {
     assert_refused(redeem(&cluster, "again"), "you were removed");
 
     let denied = parse(&succeed(&cluster, "cluster audit --outcome denied -o json"));
-    assert!(denied.iter().any(|it| it["method"] == "Join"), "{denied:?}");
-    assert!(denied.iter().all(|it| it["caller"] == "anna"), "{denied:?}");
+    assert!(
+        denied.iter().any(|record| record["method"] == "Join"),
+        "{denied:?}"
+    );
+    assert!(
+        denied.iter().all(|record| record["caller"] == "anna"),
+        "{denied:?}"
+    );
 
     succeed(&cluster, "member rm anna");
     succeed(&cluster, "token create viewer --name anna");
@@ -156,7 +162,7 @@ fn the_admin_of_a_namespace_sees_only_its_members_and_runs() {
 
     let members = parse(&stdout(lead("member ls -o json")));
     assert_eq!(
-        Json::from_iter(members.iter().map(|it| it["name"].clone())),
+        Json::from_iter(members.iter().map(|member| member["name"].clone())),
         json!(["lead", "shared", "viewer"])
     );
     assert_eq!(
@@ -174,7 +180,7 @@ fn the_admin_of_a_namespace_sees_only_its_members_and_runs() {
     succeed(&cluster, "token revoke deputy");
     let revocations = parse(&stdout(lead("cluster audit --method Revoke -o json")));
     assert_eq!(
-        Vec::from_iter(revocations.iter().map(|it| &it["details"]["name"])),
+        Vec::from_iter(revocations.iter().map(|record| &record["details"]["name"])),
         ["deputy"]
     );
     assert_refused(

@@ -128,7 +128,8 @@ fn artifacts_are_traced_and_downloaded() {
         let service = &*target.service;
         let [first, _, _] = [("a", 1), ("b", 1), ("c", 2)].map(|(id, rate)| run(target, id, rate));
         let find = |path: &str| service.artifact(selector(&first, None, path.as_ref()));
-        let (raw, blob) = (find("raw.csv").unwrap(), Digest::of(b"raw 1\n"));
+        let raw = find("raw.csv").unwrap();
+        let blob = Digest::of(b"raw 1\n");
         assert_eq!((&raw.sha256, raw.size), (&blob.to_string(), 6));
         assert_eq!(find("other.csv").unwrap_err().code, Code::NotFound);
 

@@ -72,10 +72,10 @@ fn an_ended_run_has_a_diagram_failures_and_items() {
             page_size: 0,
         };
         let failures = target.service.failures(&request).unwrap().failures;
-        let failures = failures.iter().map(|it| {
+        let failures = failures.iter().map(|failure| {
             format!(
                 "{} ({}) {}: {} {}",
-                it.path, it.item, it.reason, it.error_line, it.is_handled
+                failure.path, failure.item, failure.reason, failure.error_line, failure.is_handled
             )
         });
         let expected = [

@@ -17,12 +17,15 @@ fn get(target: &Target<'_>, run: &str, path: &str) -> Result<v1::GetStepResponse
 fn settings(step: &v1::GetStepResponse) -> Vec<String> {
     step.settings
         .iter()
-        .map(|it| format!("{}: {}", it.name, it.value))
+        .map(|setting| format!("{}: {}", setting.name, setting.value))
         .collect()
 }
 
 fn sources(step: &v1::GetStepResponse) -> Vec<(&str, u32)> {
-    step.sources.iter().map(|it| (&*it.path, it.line)).collect()
+    step.sources
+        .iter()
+        .map(|source| (&*source.path, source.line))
+        .collect()
 }
 
 #[test]
@@ -91,7 +94,7 @@ steps:
         let inputs = fit
             .inputs
             .iter()
-            .map(|it| format!("{} {}", it.name, it.producers.concat()));
+            .map(|input| format!("{} {}", input.name, input.producers.concat()));
         assert_eq!(
             Vec::from_iter(inputs),
             ["count first/make", "rows.csv first/make"]

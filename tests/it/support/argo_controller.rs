@@ -93,14 +93,14 @@ impl<'a> FakeArgoController<'a> {
         assert!(
             declared
                 .iter()
-                .all(|it| inputs.contains_key(&text(&it["name"]))),
+                .all(|parameter| inputs.contains_key(&text(&parameter["name"]))),
             "{name}"
         );
 
         if template["container"].is_object() {
             let tries = template["retryStrategy"]["limit"]
                 .as_str()
-                .map_or(0, |it| it.parse().expect("a number"));
+                .map_or(0, |limit| limit.parse().expect("a number"));
             for _ in 0..tries {
                 let ended = self.run_pod(&template, inputs);
                 let code = self.pods.last().and_then(|(_, output)| output.code);

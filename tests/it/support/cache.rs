@@ -75,7 +75,7 @@ impl<'a> EditedProject<'a> {
         command.envs(
             variables
                 .split_whitespace()
-                .filter_map(|it| it.split_once('=')),
+                .filter_map(|assignment| assignment.split_once('=')),
         );
         RunningCommand::start(command).wait()
     }
@@ -105,8 +105,11 @@ impl<'a> EditedProject<'a> {
         for (script, steps, printed) in edits {
             self.edit(script);
             let run = self.run();
-            let statuses =
-                Vec::from_iter(run.tasks().into_iter().map(|it| it["cache"].to_string()));
+            let statuses = Vec::from_iter(
+                run.tasks()
+                    .into_iter()
+                    .map(|task| task["cache"].to_string()),
+            );
             let output = self.dagmar(&["logs", &format!("{}/s", run.id)]).out;
             let actual = (run.executed().join(" "), output.trim_end());
             assert_eq!(

@@ -42,7 +42,10 @@ impl DevCluster {
     pub fn coordinator(&self, name: &str) -> (String, u32) {
         let cluster = self.description();
         let all = cluster["coordinators"].as_array().expect("a list");
-        let found = all.iter().find(|it| it["name"] == name).expect("it exists");
+        let found = all
+            .iter()
+            .find(|coordinator| coordinator["name"] == name)
+            .expect("it exists");
         let pid = found["pid"].as_u64().and_then(|pid| pid.try_into().ok());
         (
             found["address"].as_str().expect("a text").to_owned(),
@@ -110,7 +113,8 @@ impl DevCluster {
         wait_until("three coordinators have a vote", || {
             let output = self.dagmar(&["cluster", "members", "-o", "json"], on);
             let members: Vec<Json> = serde_json::from_str(&output.out).ok()?;
-            let is_healthy = |it: &Json| it["role"] != "learner" && it["reachable"] == true;
+            let is_healthy =
+                |member: &Json| member["role"] != "learner" && member["reachable"] == true;
             (members.len() == 3 && members.iter().all(is_healthy)).then_some(())
         });
     }

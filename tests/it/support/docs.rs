@@ -315,8 +315,8 @@ pub fn normalize_line(line: &str) -> String {
 }
 
 pub fn normalize_word(word: &str) -> String {
-    let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
-    let is_hex = |text: &str| text.len() >= 8 && text.bytes().all(|it| it.is_ascii_hexdigit());
+    let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_hex = |text: &str| text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     if let Some((run, step)) = word.split_once('/') {
         let run = self::normalize_word(run);
         return if run == "RUN" {
@@ -328,13 +328,13 @@ pub fn normalize_word(word: &str) -> String {
 
     let parts: Vec<&str> = word.split('-').collect();
     let [first, second, number] = parts[..] else {
-        let trimmed = word.trim_matches(|it: char| ",.:;()".contains(it));
-        let number = trimmed.trim_end_matches(|it: char| it.is_ascii_lowercase());
+        let trimmed = word.trim_matches(|character: char| ",.:;()".contains(character));
+        let number = trimmed.trim_end_matches(|character: char| character.is_ascii_lowercase());
         let is_duration = trimmed.len() > number.len()
             && ["ms", "s", "m", "h", "d"].contains(&&trimmed[number.len()..])
             && number
                 .bytes()
-                .all(|it| it.is_ascii_digit() || b".hm".contains(&it));
+                .all(|byte| byte.is_ascii_digit() || b".hm".contains(&byte));
         return match () {
             // A random id such as `7866464d` would also pass for a number of days.
             () if is_hex(word) => "HASH".to_owned(),
@@ -343,7 +343,8 @@ pub fn normalize_word(word: &str) -> String {
         };
     };
 
-    let is_word = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_lowercase());
+    let is_word =
+        |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_lowercase());
     match () {
         () if is_word(first) && is_word(second) && is_digits(number) => "RUN".to_owned(),
         () if is_digits(first) && is_digits(second) && number.contains('T') => "WHEN".to_owned(),

@@ -53,9 +53,15 @@ pub fn normalize_run_log(mut record: Json) -> Json {
         match json {
             Json::Object(map) => {
                 map.retain(|key, _| !VOLATILE_KEYS.contains(&key.as_str()));
-                map.values_mut().for_each(strip);
+                for field in map.values_mut() {
+                    strip(field);
+                }
             }
-            Json::Array(list) => list.iter_mut().for_each(strip),
+            Json::Array(list) => {
+                for element in list {
+                    strip(element);
+                }
+            }
             _ => {}
         }
     }
@@ -100,7 +106,7 @@ pub fn diff_lines(exported: &str, local: &str) -> String {
     let only = |sign: char, text: &str, other: &str| {
         let lines = text
             .lines()
-            .filter(|line| !other.lines().any(|it| it == *line));
+            .filter(|line| !other.lines().any(|other_line| other_line == *line));
         lines
             .map(|line| format!("{sign} {line}\n"))
             .collect::<String>()

@@ -23,9 +23,9 @@ fn summaries(records: &[Json]) -> Vec<String> {
     let fields = ["caller", "method", "outcome"];
     records
         .iter()
-        .map(|it| {
+        .map(|record| {
             fields
-                .map(|name| it[name].as_str().unwrap_or("-"))
+                .map(|name| record[name].as_str().unwrap_or("-"))
                 .join(" ")
         })
         .collect()
@@ -111,7 +111,7 @@ fn the_admin_of_a_namespace_pages_through_its_records_only() {
             .unwrap()
             .into_inner();
         assert_eq!(
-            Vec::from_iter(page.records.iter().map(|it| &it.details["name"])),
+            Vec::from_iter(page.records.iter().map(|record| &record.details["name"])),
             [name]
         );
         page_token = page.next_page_token;

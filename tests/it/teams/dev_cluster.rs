@@ -43,8 +43,8 @@ fn roles_and_revocations_apply_on_a_follower_and_after_a_restore() {
     assert_eq!(who_sees_the_run(&follower), [true, false, false]);
 
     succeed("cluster backup file");
-    for it in ["coordinator-1", "coordinator-2", "coordinator-3"].iter() {
-        cluster.destroy(it);
+    for name in ["coordinator-1", "coordinator-2", "coordinator-3"].iter() {
+        cluster.destroy(name);
     }
     let restore = [
         "coordinator",

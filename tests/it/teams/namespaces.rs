@@ -316,7 +316,7 @@ fn only_an_empty_namespace_is_removed_and_its_files_go_with_it() {
         walkdir::WalkDir::new(cluster.project.path("store/namespaces"))
             .into_iter()
             .flatten()
-            .any(|it| it.file_type().is_file())
+            .any(|entry| entry.file_type().is_file())
     };
 
     assert!(has_files());

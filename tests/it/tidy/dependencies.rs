@@ -145,8 +145,12 @@ fn crates_follow_the_dependency_rules() {
 #[test]
 fn crates_inherit_the_workspace_lints() {
     let members = members().into_iter();
-    let missing =
-        members.filter(|(_, it)| it.get("lints").and_then(|it| it.get("workspace")).is_none());
+    let missing = members.filter(|(_, manifest)| {
+        manifest
+            .get("lints")
+            .and_then(|lints| lints.get("workspace"))
+            .is_none()
+    });
     assert_none(missing.map(|(member, _)| format!("{member}: add `[lints] workspace = true`")));
 }
 
@@ -180,7 +184,7 @@ fn tests_enable_no_other_features_than_the_binary() {
     assert_none(
         binary
             .difference(&tests)
-            .map(|it| format!("tests add features to: {it}")),
+            .map(|package| format!("tests add features to: {package}")),
     );
 }
 

@@ -73,7 +73,7 @@ fn every_guarantee_cites_a_test() {
             let heading = format!("{letter}{number}. ");
             let mut sections = repository::text(page).split("\n## ");
             let section = sections
-                .find(|it| it.starts_with(&heading))
+                .find(|section| section.starts_with(&heading))
                 .unwrap_or_default();
             let (_, tests) = section.split_once("\nTested by").unwrap_or_default();
             let cites_test = code_spans(tests).any(|span| as_test(span).is_some());

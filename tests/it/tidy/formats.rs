@@ -28,7 +28,7 @@ fn every_kind_of_envelope_is_frozen_or_exempt() {
         .filter_map(|line| {
             line.trim()
                 .strip_suffix(',')
-                .filter(|it| !it.starts_with("//"))
+                .filter(|variant| !variant.starts_with("//"))
         })
         .map(|variant| {
             variant
@@ -52,7 +52,8 @@ fn every_kind_of_envelope_is_frozen_or_exempt() {
 
 #[test]
 fn every_frozen_file_is_read_by_a_test() {
-    let tests = Vec::from_iter(repository::files("").filter(|it| it.1.contains("dagmar_golden")));
+    let tests =
+        Vec::from_iter(repository::files("").filter(|(_, text)| text.contains("dagmar_golden")));
     let names = golden_files().map(|file| format!("\"{}\"", file.file_name().to_string_lossy()));
     let unused = names.filter(|name| !tests.iter().any(|(_, text)| text.contains(name.as_str())));
     assert_none(unused.map(|name| format!("no test reads the golden file {name}")));

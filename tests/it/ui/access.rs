@@ -51,7 +51,7 @@ fn the_browser_gets_the_token_through_a_private_file() {
     command.stdout(File::create(project.path("address")).expect("the directory can be written"));
     let ui = RunningCommand::start(command);
     let arguments = wait_until("a browser starts", || {
-        Some(project.read("arguments")).filter(|it| it.ends_with('\n'))
+        Some(project.read("arguments")).filter(|arguments| arguments.ends_with('\n'))
     });
     let link = project.read("address");
     let file = arguments.trim();

@@ -79,7 +79,7 @@ fn check(project: &TestProject, flags: &[&str], dagmar: &dyn Fn(&[&str]) -> Comm
         );
         let mut explanations = response["explanations"].as_array().expect("a list").iter();
         let step = explanations
-            .find(|it| it["path"] == "each[1].review")
+            .find(|explanation| explanation["path"] == "each[1].review")
             .expect("it waits");
         let prompt = &step["approval"];
         let shown = &step["approval"]["artifacts"][0];

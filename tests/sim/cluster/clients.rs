@@ -162,10 +162,11 @@ impl Client {
                 if env.event_checker.is_deployed(run.number()) {
                     return;
                 }
-                let (run, failed) = (run.run_id().clone(), retryable_failures(&run));
+                let run_id = run.run_id().clone();
+                let failed = retryable_failures(&run);
                 let request = match failed.into_iter().next() {
-                    Some(path) => Request::retry(self.next_request_id(), run, path),
-                    None => Request::cancel(self.next_request_id(), run),
+                    Some(path) => Request::retry(self.next_request_id(), run_id, path),
+                    None => Request::cancel(self.next_request_id(), run_id),
                 };
                 (
                     Operation::Request(Box::new(request)),

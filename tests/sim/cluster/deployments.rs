@@ -265,7 +265,10 @@ impl DeployedWorkload {
 
         let requests = (1..).map(|number| RequestId(FIRST_REQUEST - number));
         (BACKFILLED.into_iter().zip(requests))
-            .filter(|(name, _)| all.get(name).is_some_and(|it| it.backfills.is_empty()))
+            .filter(|(name, _)| {
+                all.get(name)
+                    .is_some_and(|pipeline| pipeline.backfills.is_empty())
+            })
             .map(|(name, request)| {
                 backfill(request, FIRST_DAY, 3).into_command(Namespace::DEFAULT, name)
             })
@@ -284,7 +287,8 @@ impl DeployedWorkload {
             settings,
             children: Vec::new(),
             // In the past, so that even a short simulation has several scheduled times.
-            next_time: schedule.and_then(|it| it.next_time(clock.minus(Span::from_secs(300)))),
+            next_time: schedule
+                .and_then(|schedule| schedule.next_time(clock.minus(Span::from_secs(300)))),
         };
         PipelineChange::Activate(activation).into_command(Namespace::DEFAULT, name)
     }
@@ -461,10 +465,10 @@ fn resume_all(state: &State) -> Vec<Command> {
         let paused = pipeline
             .backfills
             .values()
-            .filter(|it| it.state == BackfillState::Paused);
+            .filter(|backfill| backfill.state == BackfillState::Paused);
         let changes = paused
-            .map(|it| PipelineChange::UpdateBackfill {
-                id: it.id,
+            .map(|backfill| PipelineChange::UpdateBackfill {
+                id: backfill.id,
                 state: BackfillState::Running,
             })
             .chain(

@@ -77,7 +77,8 @@ impl Pipeline {
     /// Records that the schedule has fired, or that the run of an upstream pipeline has succeeded.
     fn on_condition(&mut self, time: WallTime, upstream: Option<&Run>) {
         let Some(period) = self.settings.period() else {
-            let event = upstream.map_or(Event::Time(time), |it| Event::Success(it.id.to_string()));
+            let event =
+                upstream.map_or(Event::Time(time), |run| Event::Success(run.id.to_string()));
             self.events.entry(event).or_default();
             return;
         };
@@ -89,7 +90,7 @@ impl Pipeline {
         };
 
         let partition = upstream
-            .and_then(|it| it.partition)
+            .and_then(|run| run.partition)
             .unwrap_or((time.0 / length - 1) as i32);
         let met = self.conditions.entry(partition).or_default();
         met.insert(upstream.map(|run| run.pipeline.clone()));
@@ -106,7 +107,7 @@ impl Pipeline {
             .triggers
             .schedule
             .as_ref()
-            .and_then(|it| it.catch_up);
+            .and_then(|schedule| schedule.catch_up);
         let oldest = now.minus(catch_up.expect("simulated schedules catch up"));
         let first = self.next_time.expect("the pipeline has a schedule");
         for minute in first.0 / MINUTE..=now.0 / MINUTE {
@@ -208,11 +209,12 @@ impl EventChecker {
 
     fn on_submitted(&mut self, (id, number): (&RunId, RunNo), context: &RunContext, now: WallTime) {
         // A repeated request gets the reply of the first.
-        let deployment = context
-            .deployment
-            .as_ref()
-            .filter(|_| !self.is_deployed(number));
-        let Some(deployment) = deployment else { return };
+        if self.is_deployed(number) {
+            return;
+        }
+        let Some(deployment) = &context.deployment else {
+            return;
+        };
         let run = Run {
             id: id.clone(),
             pipeline: deployment.pipeline.clone(),
@@ -290,7 +292,7 @@ impl EventChecker {
     pub fn finish(&self, now: WallTime) {
         for (name, pipeline) in &self.pipelines {
             assert!(
-                pipeline.next_time.is_none_or(|it| it > now),
+                pipeline.next_time.is_none_or(|next| next > now),
                 "the schedule of {name} is stuck"
             );
             for (event, has_run) in &pipeline.events {

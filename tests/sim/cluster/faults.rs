@@ -132,7 +132,7 @@ impl Simulation {
                 fault,
                 Fault::TransferLeadership | Fault::Straggler | Fault::ReplaceReplica
             );
-        if workers == 0 && targets_workers(fault) || needs_peers {
+        if (workers == 0 && targets_workers(fault)) || needs_peers {
             return;
         }
 

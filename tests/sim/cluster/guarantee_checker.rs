@@ -102,7 +102,7 @@ impl GuaranteeChecker {
             let summary = state
                 .namespaces()
                 .names()
-                .find_map(|it| state.within(it).find_summary(run));
+                .find_map(|namespace| state.within(namespace).find_summary(run));
             let number = summary.map(|summary| summary.number);
             assert_eq!(
                 number,

@@ -114,7 +114,9 @@ impl Bucket {
                 let proxy = proxy.clone();
                 let upstream = upstream.clone();
                 // A client that has gone needs no answer.
-                std::thread::spawn(move || _ = serve(client, &upstream, &proxy));
+                std::thread::spawn(move || {
+                    let _ = serve(client, &upstream, &proxy);
+                });
             }
         });
         bucket

@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 pub use command::SchedulerCommand;
 use dagmar_common::error::Error;
-use dagmar_common::plugin::Plugin;
+use dagmar_common::plugin::{InvalidPlugin, Plugin};
 use dagmar_daemon::subprocess;
 
 use crate::job::{ActiveJobs, Job, WorkerTemplate};
@@ -24,19 +24,27 @@ pub enum JobScheduler {
     Plugin(Plugin),
 }
 
-impl FromStr for JobScheduler {
-    type Err = String;
+/// Why a text does not name a scheduler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidScheduler {
+    #[error("expected slurm, nomad, k8s or exec:NAME")]
+    Unknown,
+    #[error(transparent)]
+    Plugin(#[from] InvalidPlugin),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for JobScheduler {
+    type Err = InvalidScheduler;
+
+    fn from_str(text: &str) -> Result<Self, InvalidScheduler> {
         match text {
             "slurm" => Ok(JobScheduler::Slurm),
             "nomad" => Ok(JobScheduler::Nomad),
             "k8s" => Ok(JobScheduler::Kubernetes),
-            _ if text.starts_with(Plugin::PREFIX) => text
-                .parse::<Plugin>()
-                .map(JobScheduler::Plugin)
-                .map_err(|error| error.to_string()),
-            _ => Err("expected slurm, nomad, k8s or exec:NAME".to_owned()),
+            _ if text.starts_with(Plugin::PREFIX) => {
+                Ok(JobScheduler::Plugin(text.parse::<Plugin>()?))
+            }
+            _ => Err(InvalidScheduler::Unknown),
         }
     }
 }

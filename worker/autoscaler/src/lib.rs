@@ -12,5 +12,5 @@ mod policy;
 
 pub use autoscaler::Autoscaler;
 pub use job::WorkerTemplate;
-pub use job_scheduler::{JobScheduler, SchedulerCommand};
+pub use job_scheduler::{InvalidScheduler, JobScheduler, SchedulerCommand};
 pub use policy::PoolConfig;

@@ -115,8 +115,12 @@ impl ScalingPolicy {
     pub fn review(&mut self, now: BootTime, observed: &Observation) -> PoolReview {
         if self.previous_demand.is_none() {
             // Adopt the jobs that an earlier autoscaler submitted.
-            let is_unproven =
-                |job: &&String| observed.workers.get(*job).is_none_or(|it| it.is_idle);
+            let is_unproven = |job: &&String| {
+                observed
+                    .workers
+                    .get(*job)
+                    .is_none_or(|worker| worker.is_idle)
+            };
             let jobs = observed.jobs.keys().filter(is_unproven);
             self.pending.extend(jobs.map(|job| (job.clone(), now)));
         }
@@ -126,7 +130,7 @@ impl ScalingPolicy {
             .iter()
             .filter(|demand| !self.pool.satisfies(&demand.placement));
         let unsatisfiable = unsatisfiable
-            .map(|it| format_requirements(it.cpu_millis, &it.placement))
+            .map(|demand| format_requirements(demand.cpu_millis, &demand.placement))
             .collect();
 
         // First, so that only jobs without a worker are left for the other two.
@@ -236,7 +240,7 @@ impl ScalingPolicy {
             let demand = observed
                 .demand
                 .iter()
-                .find(|it| self.pool.prefix(it) == class_of(job));
+                .find(|demand| self.pool.prefix(demand) == class_of(job));
             if let Some(mismatch) = demand.and_then(|demand| worker.mismatch(demand)) {
                 unusable_workers.push((job.clone(), mismatch));
             } else {
@@ -314,7 +318,7 @@ impl JoinedWorker {
             .placement
             .requires
             .iter()
-            .filter(|it| !self.labels.contains(it));
+            .filter(|label| !self.labels.contains(label));
         if let Some((location, name)) = missing.find_map(|(key, _)| SecretLocation::from_label(key))
         {
             return Some(match location {

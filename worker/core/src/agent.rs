@@ -138,7 +138,11 @@ impl Agent {
             .map(|since| since + OUTCOME_BATCH_DELAY);
         let stream = self.stream.as_ref().map(Stream::next_wakeup);
         let is_established = self.stream.as_ref().is_some_and(Stream::is_established);
-        let check_at = self.residents.next_check().filter(|_| is_established);
+        let check_at = if is_established {
+            self.residents.next_check()
+        } else {
+            None
+        };
         flush_at.into_iter().chain(stream).chain(check_at).min()
     }
 
@@ -270,7 +274,11 @@ impl Agent {
                     self.cancel(fence, out);
                 }
             }
-            ToWorker::Kill(fences) => fences.into_iter().for_each(|fence| self.kill(fence, out)),
+            ToWorker::Kill(fences) => {
+                for fence in fences {
+                    self.kill(fence, out);
+                }
+            }
             ToWorker::Recall(fences) => self.recall(fences, out),
             ToWorker::Stale => self.become_stale(),
             ToWorker::Release(function) => self.on_release(function, out),

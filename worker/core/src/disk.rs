@@ -89,7 +89,7 @@ impl FileSystemStats {
             .iter()
             .map(amounts)
             .enumerate()
-            .max_by_key(|it| it.1)?;
+            .max_by_key(|(_, amounts)| *amounts)?;
         (written >= minimum && total >= lost / 2).then_some(index)
     }
 

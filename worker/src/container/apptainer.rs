@@ -13,13 +13,14 @@ use std::{env, io};
 use dagmar_common::code_identity;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::error::ContainerError;
 use super::mounts::{Mount, Source, mounts};
 use super::spec::ContainerSpec;
 use crate::remove_dir::remove_all;
 use crate::run_as;
 use crate::task::variables;
 
-const PROGRAM: &str = "apptainer";
+pub(super) const PROGRAM: &str = "apptainer";
 /// The start of the identity of an image file.
 const FILE_ID_PREFIX: &str = "sif:";
 
@@ -53,12 +54,13 @@ pub fn file_id(image: &str, project: &Path) -> Option<String> {
 
 /// The image as Apptainer names it, and its identity for the run log. Apptainer does not say to
 /// which digest it resolves a tag.
-fn resolve(spec: &ContainerSpec) -> Result<(OsString, String), String> {
+fn resolve(spec: &ContainerSpec) -> Result<(OsString, String), ContainerError> {
     let recorded = spec.recorded_image.as_ref();
     if is_file(&spec.image) {
         let path = spec.project.join(&spec.image);
-        let id = file_id(&spec.image, &spec.project)
-            .ok_or_else(|| format!("{} is missing, or is not a SIF image", path.display()))?;
+        let Some(id) = file_id(&spec.image, &spec.project) else {
+            return Err(ContainerError::InvalidImageFile { path });
+        };
         if recorded.is_some_and(|recorded| *recorded != id) {
             eprintln!(
                 "dagmar: image {} has changed; using the current file",
@@ -86,10 +88,9 @@ fn resolve(spec: &ContainerSpec) -> Result<(OsString, String), String> {
 }
 
 /// Runs the command line `argv` in the specified container and returns its exit code.
-pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
+pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerError> {
     let (image, id) = resolve(spec)?;
-    let mount_error = |error| format!("cannot prepare the mounts: {error}");
-    let files = PrivateFiles::create().map_err(mount_error)?;
+    let files = PrivateFiles::create().map_err(ContainerError::Mounts)?;
     let mut command = run_as::command(PROGRAM);
 
     // No home directory, /tmp or variables of the host, and no shell expansion of the arguments.
@@ -107,20 +108,21 @@ pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
         .arg(&files.0)
         .arg("--pwd")
         .arg(&spec.working_dir);
-    for (index, mount) in mounts(spec).map_err(mount_error)?.iter().enumerate() {
-        command
-            .arg("--mount")
-            .arg(files.mount_option(index, mount).map_err(mount_error)?);
+    let mounts = mounts(spec).map_err(ContainerError::Mounts)?;
+    for (index, mount) in mounts.iter().enumerate() {
+        let option = files
+            .mount_option(index, mount)
+            .map_err(ContainerError::Mounts)?;
+        command.arg("--mount").arg(option);
     }
 
     // Not as options, since everybody can read the secrets in a command line.
     let passed = variables::of_step(&spec.variables);
     command.envs(passed.map(|(name, value)| (format!("APPTAINERENV_{name}"), value)));
     // The whole process group gets SIGTERM, and this process must outlive the container.
-    let _sigterm = signal(SignalKind::terminate())
-        .map_err(|error| format!("cannot install a signal handler: {error}"))?;
+    let _sigterm = signal(SignalKind::terminate()).map_err(ContainerError::SignalHandler)?;
     let status = command.arg(image).args(argv).status();
-    let status = status.map_err(|error| format!("cannot run `{PROGRAM}`: {error}"))?;
+    let status = status.map_err(|error| ContainerError::Apptainer { error })?;
     super::report(code_identity::IMAGE, &id)?;
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     Ok(code

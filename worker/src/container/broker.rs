@@ -32,8 +32,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::client::{self, ABANDONED, ContainerExit, ContainerProcess, Interrupt};
+use super::client::{self, ContainerExit, ContainerProcess, Interrupt};
 use super::engine::Engine;
+use super::error::ContainerError;
 use super::mounts::{Mount, Source};
 use super::reaper::Reaper;
 use super::spec::{ContainerLimits, ContainerSpec};
@@ -210,8 +211,7 @@ pub async fn request(
     socket: &Path,
     spec: &ContainerSpec,
     argv: Vec<String>,
-) -> Result<Reply, String> {
-    let to_message = |error| format!("cannot use the worker's container broker: {error}");
+) -> Result<Reply, ContainerError> {
     let mut declared = spec.variables.clone();
     declared.extend(["HOME", "XDG_CACHE_HOME"].map(str::to_owned));
     let request = Request {
@@ -224,11 +224,13 @@ pub async fn request(
             .cloned()
             .collect(),
     };
-    let connection = connect(socket).map_err(to_message)?;
+    let connection = connect(socket).map_err(ContainerError::BrokerConnection)?;
     let mut next_interrupt = client::supervisor_interrupts()?;
-    let reaper = Reaper::for_broker(&connection).map_err(to_message)?;
-    request.send(&connection).map_err(to_message)?;
-    let mut connection = into_async(connection).map_err(to_message)?;
+    let reaper = Reaper::for_broker(&connection).map_err(ContainerError::BrokerConnection)?;
+    request
+        .send(&connection)
+        .map_err(ContainerError::BrokerConnection)?;
+    let mut connection = into_async(connection).map_err(ContainerError::BrokerConnection)?;
     let mut reply = Vec::new();
     loop {
         tokio::select! {
@@ -236,12 +238,12 @@ pub async fn request(
             interrupt = next_interrupt() => match interrupt {
                 // This fails only if the reply is on its way.
                 Interrupt::Terminate => drop(connection.write_u8(0).await),
-                Interrupt::Abandon => return Err(ABANDONED.to_owned()),
+                Interrupt::Abandon => return Err(ContainerError::Abandoned),
             },
         }
     }
     reaper.release();
-    serde_json::from_slice(&reply).map_err(|error| to_message(error.into()))
+    serde_json::from_slice(&reply).map_err(|error| ContainerError::BrokerConnection(error.into()))
 }
 
 /// Returns a connection that has a process of the broker. Waits while the broker is busy, and for
@@ -294,12 +296,13 @@ pub async fn serve(mut arguments: impl Iterator<Item = OsString>) -> io::Result<
     };
 
     let reply = match Engine::connect().await {
-        Ok(engine) => Reply::Ended(
-            request
+        Ok(engine) => {
+            let exit = request
                 .run(&engine, &grant, root.into(), next_interrupt)
-                .await,
-        ),
-        Err(reason) => Reply::NoEngine(reason),
+                .await;
+            Reply::Ended(exit.map_err(|error| error.to_string()))
+        }
+        Err(error) => Reply::NoEngine(error.to_string()),
     };
     connection.write_all(&serde_json::to_vec(&reply)?).await
 }
@@ -343,7 +346,8 @@ impl Request {
 
         // Some files and sockets would obey root where they refuse the client.
         let mut pipes = outputs.filter(|output| {
-            rustix::fs::fstat(output).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_fifo())
+            rustix::fs::fstat(output)
+                .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_fifo())
         });
         let (stdout, stderr) = pipes
             .next()
@@ -363,7 +367,7 @@ impl Request {
         grant: &Grant,
         root: PathBuf,
         mut next_interrupt: impl AsyncFnMut() -> Interrupt,
-    ) -> Result<ContainerExit, String> {
+    ) -> Result<ContainerExit, ContainerError> {
         let spec = ContainerSpec {
             tools: None,
             limits: grant.limits,
@@ -371,12 +375,14 @@ impl Request {
         };
         let mut names = spec.recorded_image.iter().chain([&spec.image]);
         if let Some(invalid) = names.find(|name| !images::is_reference(name)) {
-            return Err(format!("`{invalid}` is not a valid name for an image"));
+            return Err(ContainerError::InvalidImageName {
+                name: invalid.clone(),
+            });
         }
 
         let image = tokio::select! {
             image = images::resolve(engine, &spec) => image?,
-            _ = next_interrupt() => return Err("the step was stopped".to_owned()),
+            _ = next_interrupt() => return Err(ContainerError::Stopped),
         };
         let mut mounts = vec![Mount {
             source: Source::Host(root.clone()),
@@ -388,10 +394,8 @@ impl Request {
         let mut body = client::create_body(&spec, self.process, &grant.user, mounts);
         client::forbid_privileges(&mut body);
         body.host_config.get_or_insert_default().cap_drop = Some(vec!["ALL".to_owned()]);
-        let name = format!(
-            "dagmar-{:016x}",
-            getrandom::u64().map_err(|error| error.to_string())?
-        );
+        let random = getrandom::u64().map_err(ContainerError::RandomName)?;
+        let name = format!("dagmar-{random:016x}");
         let exit = client::execute(engine, &name, &spec, image, body, next_interrupt).await;
         engine.remove(&name).await;
         exit

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::StreamExt;
 
-use super::engine::{Engine, engine_message};
+use super::engine::Engine;
+use super::error::ContainerError;
 use super::mounts::{self, Source};
 use super::reaper::Reaper;
 use super::spec::ContainerSpec;
@@ -28,8 +29,6 @@ use crate::task::variables;
 
 /// How often to check that the supervisor is still alive.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-pub const ABANDONED: &str = "the supervisor process has exited";
 
 /// The CPU scheduler period to which the container's quota refers.
 const PERIOD_US: i64 = 100_000;
@@ -64,7 +63,8 @@ impl ContainerProcess {
     /// `declared` are the variables to pass, besides the parameters and ours.
     pub fn of_step(declared: &BTreeSet<String>, argv: Vec<String>) -> ContainerProcess {
         let env = variables::of_step(declared).map(|(name, value)| format!("{name}={value}"));
-        let [run, step] = ["DAGMAR_RUN", "DAGMAR_STEP"].map(|it| env::var(it).unwrap_or_default());
+        let [run, step] =
+            ["DAGMAR_RUN", "DAGMAR_STEP"].map(|name| env::var(name).unwrap_or_default());
         ContainerProcess {
             argv,
             env: env.collect(),
@@ -76,7 +76,7 @@ impl ContainerProcess {
 
 impl ContainerExit {
     /// Reports the container's image and usage to the worker, and returns its exit code.
-    pub fn report(self) -> Result<u8, String> {
+    pub fn report(self) -> Result<u8, ContainerError> {
         report(code_identity::IMAGE, &self.image)?;
         // Without a sample the usage is unknown, and must not be mistaken for that of this process.
         let usage = self
@@ -91,9 +91,8 @@ impl ContainerExit {
 }
 
 /// Handles SIGTERM from here on, and returns a function that waits for the next interrupt.
-pub fn supervisor_interrupts() -> Result<impl AsyncFnMut() -> Interrupt, String> {
-    let signal_error = |error| format!("cannot install a signal handler: {error}");
-    let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
+pub fn supervisor_interrupts() -> Result<impl AsyncFnMut() -> Interrupt, ContainerError> {
+    let mut sigterm = signal(SignalKind::terminate()).map_err(ContainerError::SignalHandler)?;
     let parent = rustix::process::getppid();
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     Ok(async move || {
@@ -108,7 +107,11 @@ pub fn supervisor_interrupts() -> Result<impl AsyncFnMut() -> Interrupt, String>
 }
 
 /// Runs the command line `argv` in the specified container and returns its exit code.
-pub async fn run(engine: &Engine, spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
+pub async fn run(
+    engine: &Engine,
+    spec: &ContainerSpec,
+    argv: Vec<String>,
+) -> Result<u8, ContainerError> {
     let image = images::resolve(engine, spec).await?;
     let user = match rustix::process::geteuid() {
         user if !user.is_root() && engine.is_rootless().await => "0:0".to_owned(),
@@ -120,10 +123,8 @@ pub async fn run(engine: &Engine, spec: &ContainerSpec, argv: Vec<String>) -> Re
 
     // Only a started container needs time to exit.
     let interrupts = supervisor_interrupts()?;
-    let reaper = Reaper::start(&name)
-        .map_err(|error| format!("cannot start the cleanup process: {error}"))?;
-    let mounts =
-        mounts::mounts(spec).map_err(|error| format!("cannot prepare the mounts: {error}"))?;
+    let reaper = Reaper::start(&name).map_err(ContainerError::Reaper)?;
+    let mounts = mounts::mounts(spec).map_err(ContainerError::Mounts)?;
     let mut body = create_body(
         spec,
         ContainerProcess::of_step(&spec.variables, argv),
@@ -149,20 +150,27 @@ pub async fn execute(
     image: ImageInspect,
     body: ContainerCreateBody,
     mut next_interrupt: impl AsyncFnMut() -> Interrupt,
-) -> Result<ContainerExit, String> {
+) -> Result<ContainerExit, ContainerError> {
     let id = image.id.clone().unwrap_or_else(|| spec.image.clone());
     let attach_stdin = spec.tools.is_some();
-    let terminal = attach_stdin
-        .then(|| TerminalGuard::change(Termios::make_raw))
-        .flatten();
+    let terminal = if attach_stdin {
+        TerminalGuard::change(Termios::make_raw)
+    } else {
+        None
+    };
     let body = ContainerCreateBody {
         image: Some(id.clone()),
         tty: Some(terminal.is_some()),
         ..body
     };
-    let to_message = |error| engine_message(&error);
-    engine.create(name, body).await.map_err(to_message)?;
-    let attached = engine.start(name, attach_stdin).await.map_err(to_message)?;
+    engine
+        .create(name, body)
+        .await
+        .map_err(ContainerError::Engine)?;
+    let attached = engine
+        .start(name, attach_stdin)
+        .await
+        .map_err(ContainerError::Engine)?;
     if attach_stdin {
         tokio::spawn(forward_stdin(attached.input));
     }
@@ -172,21 +180,23 @@ pub async fn execute(
     let mut samples = Box::pin(engine.usage(name));
     let mut usage = None::<Usage>;
     let code = loop {
-        let current_size = terminal.as_ref().and_then(|_| terminal::size());
-        if let Some(current_size) = current_size.filter(|_| size != current_size) {
+        if terminal.is_some()
+            && let Some(current_size) = terminal::size()
+            && size != Some(current_size)
+        {
             engine.resize(name, current_size).await;
             size = Some(current_size);
         }
 
         tokio::select! {
-            code = &mut exited => break code.map_err(to_message)?,
+            code = &mut exited => break code.map_err(ContainerError::Engine)?,
             Some(sample) = samples.next() => {
                 let earlier = usage.map_or(0, |usage| usage.peak_memory);
                 usage = Some(Usage { peak_memory: sample.peak_memory.max(earlier), ..sample });
             }
             interrupt = next_interrupt() => match interrupt {
                 Interrupt::Terminate => engine.terminate(name).await,
-                Interrupt::Abandon => return Err(ABANDONED.to_owned()),
+                Interrupt::Abandon => return Err(ContainerError::Abandoned),
             },
             () = tokio::time::sleep(POLL_INTERVAL), if terminal.is_some() => {}
         }

@@ -17,6 +17,8 @@ use dagmar_integrations::container_engine;
 use dagmar_supervisor::protocol::Usage;
 use tokio_stream::{Stream, StreamExt};
 
+use super::error::ContainerError;
+
 /// The interval between progress lines during a pull.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -25,32 +27,30 @@ const NOT_FOUND: u16 = 404;
 pub struct Engine(Docker);
 
 impl Engine {
-    pub async fn connect() -> Result<Engine, String> {
-        container_engine::connect().await.map(Engine).map_err(|error| {
-            let host = std::env::var("DOCKER_HOST");
-            let host = host.map_or_else(|_| String::new(), |host| format!(" at {host}"));
-            format!(
-                "cannot connect to a container engine{host}: {}; start Docker or Podman, or set \
-                 DOCKER_HOST to its socket, or install Apptainer",
-                engine_message(&error)
-            )
-        })
+    pub async fn connect() -> Result<Engine, ContainerError> {
+        match container_engine::connect().await {
+            Ok(docker) => Ok(Engine(docker)),
+            Err(error) => Err(ContainerError::NoEngine {
+                host: std::env::var("DOCKER_HOST").ok(),
+                error,
+            }),
+        }
     }
 
     /// Finds an image, and pulls it first if this machine does not have it.
-    pub async fn ensure_image(&self, name: &str) -> Result<ImageInspect, String> {
+    pub async fn ensure_image(&self, name: &str) -> Result<ImageInspect, ContainerError> {
         match self.0.inspect_image(name).await {
             Err(Error::DockerResponseServerError {
                 status_code: NOT_FOUND,
                 ..
             }) => {}
-            result => return result.map_err(|error| engine_message(&error)),
+            result => return result.map_err(ContainerError::Engine),
         }
         self.pull(name).await?;
         self.0
             .inspect_image(name)
             .await
-            .map_err(|error| engine_message(&error))
+            .map_err(ContainerError::Engine)
     }
 
     /// Finds an image that this machine has.
@@ -58,7 +58,7 @@ impl Engine {
         self.0.inspect_image(name).await.ok()
     }
 
-    async fn pull(&self, name: &str) -> Result<(), String> {
+    async fn pull(&self, name: &str) -> Result<(), ContainerError> {
         eprintln!("pulling image {name}");
         // Without a tag the engine would pull all of them.
         let last = name.rsplit('/').next().unwrap_or(name);
@@ -76,8 +76,9 @@ impl Engine {
         let mut layers = std::collections::BTreeMap::new();
         let mut last_report = Instant::now();
         while let Some(progress) = pulling.next().await {
-            let progress = progress.map_err(|error| {
-                format!("cannot pull image `{name}`: {}", engine_message(&error))
+            let progress = progress.map_err(|error| ContainerError::Pull {
+                image: name.to_owned(),
+                error,
             })?;
             let detail = progress.progress_detail.unwrap_or_default();
             if let (Some(layer), Some(done), Some(total)) =
@@ -227,14 +228,5 @@ impl Engine {
             .unwrap_or_default()
             .iter()
             .any(|option| option.contains("rootless"))
-    }
-}
-
-/// The engine's own error message, without the client library's wrapping.
-pub fn engine_message(error: &Error) -> String {
-    match error {
-        Error::DockerResponseServerError { message, .. } => message.trim().to_owned(),
-        Error::DockerStreamError { error } => error.trim().to_owned(),
-        other => other.to_string(),
     }
 }

@@ -7,6 +7,7 @@ use dagmar_integrations::container_engine;
 
 use super::apptainer;
 use super::engine::Engine;
+use super::error::ContainerError;
 use super::spec::ContainerSpec;
 use crate::run_as::{self, StepRights};
 
@@ -41,7 +42,10 @@ pub(super) fn is_reference(name: &str) -> bool {
 }
 
 /// The image of the earlier run if it is still available, else the one that the step names.
-pub(super) async fn resolve(engine: &Engine, spec: &ContainerSpec) -> Result<ImageInspect, String> {
+pub(super) async fn resolve(
+    engine: &Engine,
+    spec: &ContainerSpec,
+) -> Result<ImageInspect, ContainerError> {
     if let Some(recorded) = &spec.recorded_image {
         let found = if recorded.contains('@') {
             engine.ensure_image(recorded).await.ok()

@@ -12,6 +12,7 @@ mod apptainer;
 mod broker;
 mod client;
 mod engine;
+mod error;
 mod images;
 mod mounts;
 mod reaper;
@@ -26,6 +27,7 @@ use std::process::ExitCode;
 pub use broker::{BROKER_VARIABLE, Broker, engine_groups};
 use dagmar_common::code_identity;
 use engine::Engine;
+use error::ContainerError;
 pub use images::local_image_id;
 pub use spec::{ContainerExecutor, ContainerSpec, hidden_paths};
 
@@ -50,9 +52,10 @@ pub fn shell_command(argv: &[String], tools: &Path) -> Option<(Vec<String>, Vec<
     let [_, argument, spec, command @ ..] = argv else {
         return None;
     };
-    let spec: ContainerSpec = serde_json::from_str(spec)
-        .ok()
-        .filter(|_| argument == ARGUMENT)?;
+    if argument != ARGUMENT {
+        return None;
+    }
+    let spec: ContainerSpec = serde_json::from_str(spec).ok()?;
     let spec = ContainerSpec {
         tools: Some(tools.to_owned()),
         ..spec
@@ -78,7 +81,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         .build()
     {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&format!("cannot start the async runtime: {error}")),
+        Err(error) => return fail(&ContainerError::Runtime(error)),
     };
 
     if first == reaper::REAPER_ARGUMENT {
@@ -96,36 +99,38 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         .collect();
     let result = match serde_json::from_str(&first) {
         Ok(spec) => runtime.block_on(run(&spec, argv)),
-        Err(error) => Err(format!("invalid container specification: {error}")),
+        Err(error) => Err(ContainerError::InvalidSpecification(error)),
     };
     match result {
         Ok(code) => ExitCode::from(code),
-        Err(reason) => fail(&reason),
+        Err(error) => fail(&error),
     }
 }
 
 /// Runs the command line `argv` in the specified container and returns its exit code.
-async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
+async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerError> {
     let may_fall_back = match env::var(ENGINE_VARIABLE).unwrap_or_default().as_str() {
         _ if apptainer::is_own_image(&spec.image) => return apptainer::run(spec, argv),
         "apptainer" => return apptainer::run(spec, argv),
         "docker" | "podman" => false,
         "" => apptainer::is_installed(),
         other => {
-            return Err(format!(
-                "{ENGINE_VARIABLE} is `{other}`; expected `docker`, `podman` or `apptainer`"
-            ));
+            return Err(ContainerError::UnknownEngine {
+                name: other.to_owned(),
+            });
         }
     };
 
     let no_engine = match env::var_os(BROKER_VARIABLE) {
         Some(socket) => match broker::request(Path::new(&socket), spec, argv.clone()).await? {
-            broker::Reply::Ended(exit) => return exit?.report(),
-            broker::Reply::NoEngine(reason) => reason,
+            broker::Reply::Ended(exit) => {
+                return exit.map_err(ContainerError::BrokerReply)?.report();
+            }
+            broker::Reply::NoEngine(reason) => ContainerError::BrokerReply(reason),
         },
         None => match Engine::connect().await {
             Ok(engine) => return client::run(&engine, spec, argv).await,
-            Err(reason) => reason,
+            Err(error) => error,
         },
     };
 
@@ -137,13 +142,13 @@ async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
 }
 
 /// Tells the worker something about a container that has exited.
-fn report(kind: &str, text: &str) -> Result<(), String> {
+fn report(kind: &str, text: &str) -> Result<(), ContainerError> {
     let output = env::var_os(mounts::OUTPUT).unwrap_or_default();
     outputs::append_identity(Path::new(&output), &code_identity::output(kind, text))
-        .map_err(|error| format!("cannot write the step's output file: {error}"))
+        .map_err(ContainerError::OutputFile)
 }
 
-fn fail(reason: &str) -> ExitCode {
-    eprintln!("dagmar: cannot run the container for this step: {reason}");
+fn fail(error: &ContainerError) -> ExitCode {
+    eprintln!("dagmar: cannot run the container for this step: {error}");
     ExitCode::from(LAUNCH_FAILED_EXIT_CODE)
 }

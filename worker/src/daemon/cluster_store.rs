@@ -119,10 +119,10 @@ impl ClusterStore {
         let is_fresh = cached
             .bypassed_at
             .is_none_or(|at| at.elapsed() < RETRY_AFTER);
-        Some((
-            cached.description.clone().filter(|_| is_fresh)?,
-            cached.store.clone(),
-        ))
+        if !is_fresh {
+            return None;
+        }
+        Some((cached.description.clone()?, cached.store.clone()))
     }
 
     /// The shared store, if there is one and this host can use it. The coordinator is asked,
@@ -171,7 +171,7 @@ impl ClusterStore {
         let Some(error) = result
             .as_ref()
             .err()
-            .filter(|it| it.code == Code::Forbidden)
+            .filter(|error| error.code == Code::Forbidden)
         else {
             return false;
         };
@@ -229,7 +229,8 @@ async fn open(description: &v1::GetStoreResponse) -> Result<SharedStore, Error> 
 
 impl RemoteStore for ClusterStore {
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
-        let missing = || Vec::from_iter(blobs.iter().copied().filter(|it| !store.contains(*it)));
+        let missing =
+            || Vec::from_iter(blobs.iter().copied().filter(|blob| !store.contains(*blob)));
         // A blob is the same in every store, so the current one matters only after a failure.
         let known = self.known_store().and_then(|(_, shared)| shared);
         let mut failure = None;
@@ -301,7 +302,9 @@ impl RemoteStore for ClusterStore {
     fn renew(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let mut missing = Vec::new();
         for batch in blobs.chunks(BATCH_BLOBS_MAX) {
-            missing.extend(self.with_service(async |mut it| find_missing(&mut it, batch).await)?);
+            missing.extend(
+                self.with_service(async |mut service| find_missing(&mut service, batch).await)?,
+            );
         }
         Ok(missing)
     }
@@ -327,13 +330,14 @@ impl RemoteStore for ClusterStore {
         let request = v1::GetCacheEntryRequest {
             key: key.0.to_vec(),
         };
-        let response = self.call(async |mut it| it.get_cache_entry(request.clone()).await)?;
+        let response =
+            self.call(async |mut service| service.get_cache_entry(request.clone()).await)?;
         Ok(CacheEntry::from_bytes(&response.entry).unwrap_or_default())
     }
 
     fn cache_salt(&self) -> Result<Option<Salt>, Error> {
-        let response =
-            self.call(async |mut it| it.get_cache_salt(v1::GetCacheSaltRequest {}).await)?;
+        let response = self
+            .call(async |mut service| service.get_cache_salt(v1::GetCacheSaltRequest {}).await)?;
         let salt = response
             .salt
             .try_into()

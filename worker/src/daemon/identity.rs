@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use dagmar_common::envelope::{self, EnvelopeKind};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Incarnation, WorkerId};
 use dagmar_storage::files;
@@ -28,7 +28,7 @@ pub fn next_incarnation(
     files::remove_stale_temp_files(data_dir);
     let path = data_dir.join(FILE);
     let previous = match fs::read(&path) {
-        Ok(bytes) => decode(&bytes).map_err(|reason| damaged(&path, &reason))?,
+        Ok(bytes) => decode(&bytes).map_err(|error| damaged(&path, &error))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => (random()?, 0),
         Err(error) => return Err(Error::storage("read", &path, &error)),
     };
@@ -75,21 +75,28 @@ fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> 
     Ok(epoch)
 }
 
-fn decode(bytes: &[u8]) -> Result<(u128, u64), String> {
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum DecodeError {
+    #[error("the file {0}")]
+    Envelope(EnvelopeError),
+    #[error("the file has the wrong length")]
+    WrongLength,
+}
+
+fn decode(bytes: &[u8]) -> Result<(u128, u64), DecodeError> {
     let (_, body) = envelope::open(EnvelopeKind::WorkerIdentity, VERSION, bytes)
-        .map_err(|error| format!("the file {error}"))?;
-    let wrong_length = || "the file has the wrong length".to_owned();
+        .map_err(DecodeError::Envelope)?;
     let (id, number) = body
         .split_first_chunk::<ID_BYTES>()
-        .ok_or_else(wrong_length)?;
-    let number = number.try_into().map_err(|_| wrong_length())?;
+        .ok_or(DecodeError::WrongLength)?;
+    let number = number.try_into().map_err(|_| DecodeError::WrongLength)?;
     Ok((u128::from_be_bytes(*id), u64::from_be_bytes(number)))
 }
 
-fn damaged(path: &Path, reason: &str) -> Error {
+fn damaged(path: &Path, error: &DecodeError) -> Error {
     Error::new(Code::Damaged, "cannot read the worker's identity file")
         .at(path.display().to_string())
-        .with_detail(reason)
+        .with_detail(error.to_string())
         .with_help("an empty --data directory, to join as a new worker")
 }
 

@@ -168,7 +168,9 @@ impl Upload {
             }
 
             match timeout(POLL_INTERVAL, self.responses.message()).await {
-                Ok(Ok(Some(response))) => _ = self.apply(&response),
+                Ok(Ok(Some(response))) => {
+                    self.apply(&response);
+                }
                 // The caller opens a new stream.
                 Ok(_) => return Ok(()),
                 Err(_) => {}
@@ -221,8 +223,12 @@ impl Upload {
     /// Applies a response. Returns false if it was unsolicited.
     fn apply(&mut self, response: &v1::StoreLogsResponse) -> bool {
         self.has_removals |= response.has_removals;
-        self.stored
-            .extend(response.segments.iter().map(|it| (it.segment, it.length)));
+        self.stored.extend(
+            response
+                .segments
+                .iter()
+                .map(|stored| (stored.segment, stored.length)),
+        );
         !response.has_removals
     }
 }

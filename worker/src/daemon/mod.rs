@@ -26,12 +26,12 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use dagmar_client::connection::{AddressList, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::LIFETIME;
-use dagmar_common::ids::{Digest, StreamNo};
+use dagmar_common::ids::{Digest, Incarnation, StreamNo, WorkerId};
 use dagmar_common::lease::{
     FromWorker, PROTOCOL_VERSION, Sequenced, TenantId, ToWorker, parse_lost_after,
 };
 use dagmar_common::limits::STEP_PROCESSES_DEFAULT;
-use dagmar_common::namespace::{Granted, Namespace};
+use dagmar_common::namespace::{Granted, Namespace, NamespaceSet};
 use dagmar_common::time::Span;
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::{clock, config, host_name, systemd};
@@ -49,7 +49,7 @@ use tenants::Tenants;
 use tokio::sync::{oneshot, watch};
 use users::TaskUsers;
 
-use crate::driver::{DriverOutput, TenantSource, WorkerDriver};
+use crate::driver::{DriverOutput, TenantParts, TenantSource, WorkerDriver};
 use crate::eviction::Eviction;
 use crate::resources;
 use crate::run_as::{self, StepRights};
@@ -165,7 +165,12 @@ pub struct WorkerArguments {
     pub log: LogArguments,
 }
 
-fn parse_allowed_input(text: &str) -> Result<Granted<ObjectUrl>, String> {
+/// Shows the details and the help of an error too, since clap prints nothing but its `Display`.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", single_line(.0))]
+struct InvalidInputPrefix(Error);
+
+fn parse_allowed_input(text: &str) -> Result<Granted<ObjectUrl>, InvalidInputPrefix> {
     let parse = |url: &str| {
         if url.contains(['*', '?']) {
             return Err(Error::new(
@@ -175,7 +180,7 @@ fn parse_allowed_input(text: &str) -> Result<Granted<ObjectUrl>, String> {
         }
         ObjectUrl::parse(url)
     };
-    Granted::parse(text, parse).map_err(|error| single_line(&error))
+    Granted::parse(text, parse).map_err(InvalidInputPrefix)
 }
 
 fn parse_writable(text: &str) -> Result<Granted<PathBuf>, Error> {
@@ -211,16 +216,13 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     install_crypto_provider();
     let join = arguments.join.clone().unwrap_or_default();
     let endpoints = AddressList::parse(&join)?;
+
     prerelease::check_directory(&arguments.data, [arguments.data.join(identity::FILE)])?;
     let data_dir = prepare_data_dir(&arguments.data)?;
     let lock = lock_data_dir(&data_dir)?;
     let monitor = Monitor::start(arguments.metrics_listen, &data_dir)?;
+    set_up_process()?;
 
-    // Otherwise every process of the same user reads the environment of this one.
-    set_dumpable_behavior(DumpableBehavior::NotDumpable)
-        .map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
-    StepRights::require();
-    run_as::raise_own_file_limit();
     let users = TaskUsers::new(&arguments, &data_dir)?;
     let namespaces = users.served_namespaces(&arguments.namespaces, arguments.mix_namespaces)?;
     let credentials =
@@ -228,51 +230,27 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let coordinators = known_coordinators::KnownCoordinators::load(&data_dir, &join, &endpoints);
     let certified = credentials::certified_worker_id(&credentials)?;
     let (worker, incarnation) = identity::next_incarnation(&data_dir, &lock, certified)?;
-    let lifetime = arguments.ends_in.map(|time| (LIFETIME.to_owned(), time.0));
-    let (gpus, resources) =
-        resources::with_overrides(arguments.resource.iter().cloned().chain(lifetime).collect());
-    let labels = arguments
-        .secrets
-        .labels()
-        .into_iter()
-        .chain(arguments.label.clone());
+
+    let offer = Offer::detect(&arguments, namespaces);
     let (events, inputs) = unbounded();
     let tenants = Tenants {
         arguments: arguments.clone(),
         data_dir: data_dir.clone(),
         users,
-        gpus,
+        gpus: offer.gpus.clone(),
         endpoints: endpoints.clone(),
         credentials: credentials.clone(),
         events: events.clone(),
     };
     let unconfined = tenants.prepare(&TenantId::Unconfined)?;
-    let limits = unconfined.config.limits.clone().unwrap_or_default();
-    let identity = WorkerIdentity {
-        worker,
-        incarnation,
-        name: arguments.name.unwrap_or_else(host_name),
-        cpu_millis: arguments
-            .cpus
-            .unwrap_or_else(cpu_count)
-            .saturating_mul(1_000),
-        labels: labels.collect::<BTreeMap<_, _>>().into_iter().collect(),
-        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
-        protocol_version: PROTOCOL_VERSION,
-        resources,
-        lost_after: arguments.lost_after,
-        enforcement: limits.enforcement(),
-        namespaces,
-    };
+    let identity = worker_identity(&arguments, worker, incarnation, offer, &unconfined);
+
     let eviction = Arc::new(Eviction::default());
-    let is_ephemeral = arguments
-        .exit_when_idle
-        .or(arguments.max_lifetime)
-        .is_some();
+    let is_ephemeral = arguments.exit_when_idle.is_some() || arguments.max_lifetime.is_some();
     let watched_eviction = is_ephemeral.then(|| eviction.clone());
     let mut driver = tenants.start_driver(identity.clone(), unconfined, watched_eviction)?;
     let health = HealthCheck::start(&data_dir, arguments.min_free_space, &mut driver);
-    let segments = driver.logs().clone();
+
     let (fault_sender, fault) = watch::channel(String::new());
     let join_config = lease_stream::JoinConfig {
         endpoints,
@@ -280,30 +258,77 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         credentials,
         worker,
         name: identity.name,
-        segments,
+        segments: driver.logs().clone(),
         fault,
     };
     let runtime = lease_stream::start(join_config, eviction, events)?;
 
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("connecting to {join}"));
-    let retirement = Retirement::new(
-        clock::boot(),
-        arguments.exit_when_idle,
-        arguments.max_lifetime,
-    );
-    let daemon = Daemon {
-        driver,
-        lease_stream: None,
-        fault: None,
-        fault_sender,
-        retirement,
-        health,
-        monitor,
-    };
+    let daemon = Daemon::new(&arguments, driver, fault_sender, health, monitor);
     let result = daemon.serve(&inputs);
     runtime.shutdown_background();
     result
+}
+
+fn set_up_process() -> Result<(), Error> {
+    // Otherwise every process of the same user reads the environment of this one.
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)
+        .map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
+    StepRights::require();
+    run_as::raise_own_file_limit();
+    Ok(())
+}
+
+/// What this worker offers to steps, besides its CPUs.
+struct Offer {
+    namespaces: NamespaceSet,
+    gpus: Vec<String>,
+    resources: Vec<(String, u64)>,
+    labels: BTreeMap<String, String>,
+}
+
+impl Offer {
+    fn detect(arguments: &WorkerArguments, namespaces: NamespaceSet) -> Offer {
+        let mut overrides = arguments.resource.clone();
+        if let Some(time) = arguments.ends_in {
+            overrides.push((LIFETIME.to_owned(), time.0));
+        }
+        let (gpus, resources) = resources::with_overrides(overrides);
+
+        let mut labels = BTreeMap::from_iter(arguments.secrets.labels());
+        labels.extend(arguments.label.iter().cloned());
+        Offer {
+            namespaces,
+            gpus,
+            resources,
+            labels,
+        }
+    }
+}
+
+fn worker_identity(
+    arguments: &WorkerArguments,
+    worker: WorkerId,
+    incarnation: Incarnation,
+    offer: Offer,
+    unconfined: &TenantParts,
+) -> WorkerIdentity {
+    let limits = unconfined.config.limits.clone().unwrap_or_default();
+    let cpus = arguments.cpus.unwrap_or_else(cpu_count);
+    WorkerIdentity {
+        worker,
+        incarnation,
+        name: arguments.name.clone().unwrap_or_else(host_name),
+        cpu_millis: cpus.saturating_mul(1_000),
+        labels: offer.labels.into_iter().collect(),
+        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+        protocol_version: PROTOCOL_VERSION,
+        resources: offer.resources,
+        lost_after: arguments.lost_after,
+        enforcement: limits.enforcement(),
+        namespaces: offer.namespaces,
+    }
 }
 
 /// The time that a stopping worker takes to return the trials that have not started.
@@ -322,6 +347,29 @@ struct Daemon {
 }
 
 impl Daemon {
+    fn new(
+        arguments: &WorkerArguments,
+        driver: WorkerDriver,
+        fault_sender: watch::Sender<String>,
+        health: HealthCheck,
+        monitor: Monitor,
+    ) -> Daemon {
+        let retirement = Retirement::new(
+            clock::boot(),
+            arguments.exit_when_idle,
+            arguments.max_lifetime,
+        );
+        Daemon {
+            driver,
+            lease_stream: None,
+            fault: None,
+            fault_sender,
+            retirement,
+            health,
+            monitor,
+        }
+    }
+
     fn serve(mut self, events: &Receiver<DaemonEvent>) -> Result<(), Error> {
         let mut outputs = Vec::new();
         loop {

@@ -84,7 +84,9 @@ impl Tenants {
     ) -> Result<WorkerDriver, Error> {
         let existing = existing(&self.data_dir);
         if !self.users.can_separate()
-            && let Some(other) = existing.iter().find(|it| !identity.namespaces.contains(it))
+            && let Some(other) = existing
+                .iter()
+                .find(|namespace| !identity.namespaces.contains(namespace))
         {
             let data_dir = self.data_dir.display();
             let message = format!("{data_dir} has the files of the namespace `{other}`");
@@ -113,28 +115,9 @@ impl Tenants {
         let namespace = id.namespace();
         let root = directory(&self.data_dir, id);
         create_private_dir(&root.join(WORK_DIR))?;
-        let mut user = self.users.of(id, &root)?;
+        let user = self.users.of(id, &root)?;
         let environment = environment(id, &root, user.as_ref());
-        let mut overlays = Vec::new();
-        if let Some(user) = &mut user {
-            grant_access(user, id, &root).map_err(|error| Error::storage("open", &root, &error))?;
-            let accounts = self.users.accounts(id, user, &root);
-            overlays = accounts.map_err(|error| Error::storage("write to", &root, &error))?;
-            user.environment.clone_from(&environment);
-        }
-
-        let writable = [
-            granted(&arguments.allow_write, &namespace),
-            vec![root.clone()],
-        ]
-        .concat();
-        let confinement = id
-            .is_confined()
-            .then(|| Confinement::new(writable, overlays));
-        let rights = Arc::new(StepRights {
-            user: user.map(Arc::new),
-            confinement,
-        });
+        let rights = Arc::new(self.step_rights(id, &root, user, &environment)?);
         let _entered = rights.enter();
 
         let secrets = HostSecrets {
@@ -172,31 +155,62 @@ impl Tenants {
             },
             ..ExecutorConfig::in_place(root.clone(), root.join(WORK_DIR))
         };
-        let allowed_inputs = if arguments.allow_any_input {
-            AllowedInputs::Any
-        } else {
-            AllowedInputs::Below(granted(&arguments.allow_input, &namespace))
-        };
 
-        let cache_bytes_max = self.cache_bytes_max();
-        let settings = StorageSettings {
-            allowed_inputs,
-            secrets,
-            cache_bytes_max,
-            min_free_bytes,
-        };
-        let store = Box::new(ClusterStore::new(
-            &self.endpoints,
-            &self.credentials,
-            namespace,
-        )?);
-        let stages = Stages::isolated(&root, store, settings)?;
+        let stages = self.stages(&root, namespace, secrets)?;
         Ok(TenantParts {
             rights,
             config,
             stages,
             broker,
         })
+    }
+
+    /// Opens the tenant's directory to its user, and confines the steps of a namespace to it.
+    fn step_rights(
+        &self,
+        id: &TenantId,
+        root: &Path,
+        mut user: Option<RunAs>,
+        environment: &[(OsString, OsString)],
+    ) -> Result<StepRights, Error> {
+        let mut overlays = Vec::new();
+        if let Some(user) = &mut user {
+            grant_access(user, id, root).map_err(|error| Error::storage("open", root, &error))?;
+            let accounts = self.users.accounts(id, user, root);
+            overlays = accounts.map_err(|error| Error::storage("write to", root, &error))?;
+            user.environment = environment.to_vec();
+        }
+
+        let mut writable = granted(&self.arguments.allow_write, &id.namespace());
+        writable.push(root.to_owned());
+        let confinement = id
+            .is_confined()
+            .then(|| Confinement::new(writable, overlays));
+        Ok(StepRights {
+            user: user.map(Arc::new),
+            confinement,
+        })
+    }
+
+    fn stages(
+        &self,
+        root: &Path,
+        namespace: Namespace,
+        secrets: HostSecrets,
+    ) -> Result<Stages, Error> {
+        let allowed_inputs = if self.arguments.allow_any_input {
+            AllowedInputs::Any
+        } else {
+            AllowedInputs::Below(granted(&self.arguments.allow_input, &namespace))
+        };
+        let settings = StorageSettings {
+            allowed_inputs,
+            secrets,
+            cache_bytes_max: self.cache_bytes_max(),
+            min_free_bytes: self.arguments.min_free_space,
+        };
+        let store = ClusterStore::new(&self.endpoints, &self.credentials, namespace)?;
+        Stages::isolated(root, Box::new(store), settings)
     }
 }
 

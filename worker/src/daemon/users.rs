@@ -41,7 +41,8 @@ pub fn parse_task_user(text: &str) -> Result<(Namespace, String), Error> {
 pub fn parse_uids(text: &str) -> Result<RangeInclusive<u32>, &'static str> {
     let parse = |(first, last): (&str, &str)| Some(first.parse().ok()?..=last.parse().ok()?);
     let range = text.split_once('-').and_then(parse);
-    let range = range.filter(|it| !it.is_empty() && !it.contains(&0) && !it.contains(&u32::MAX));
+    let range =
+        range.filter(|uids| !uids.is_empty() && !uids.contains(&0) && !uids.contains(&u32::MAX));
     range.ok_or("expected a range of user IDs, such as 50000-59999")
 }
 
@@ -69,8 +70,10 @@ impl TaskUsers {
             data_dir,
         };
         for (namespace, name) in requested {
-            let user = choose(Some(name))?.filter(|_| users.can_separate());
-            users.add(namespace, user.ok_or_else(cannot_separate)?)?;
+            match choose(Some(name))? {
+                Some(user) if users.can_separate() => users.add(namespace, user)?,
+                _ => return Err(cannot_separate()),
+            }
         }
 
         if users.can_separate() {
@@ -182,7 +185,7 @@ impl TaskUsers {
         create_private_dir(claims)?;
         let accounts = ACCOUNT_FILES.into_iter().flat_map(ids_in).map(|(_, id)| id);
         let taken = accounts
-            .chain(self.named.values().flat_map(|it| [it.uid, it.gid]))
+            .chain(self.named.values().flat_map(|user| [user.uid, user.gid]))
             .collect();
         let uid = claim(claims, root, &self.uids, &taken);
         let uid = uid.map_err(|error| Error::storage("write to", claims, &error))?;
@@ -301,7 +304,10 @@ mod tests {
         for (requested, expected) in [("", Some("default")), ("ml", Some("ml")), ("ml etl", None)] {
             let served = without_users().served_namespaces(&names(requested), false);
             assert_eq!(
-                served.ok().map(|it| it.to_field().join(" ")).as_deref(),
+                served
+                    .ok()
+                    .map(|namespaces| namespaces.to_field().join(" "))
+                    .as_deref(),
                 expected
             );
         }

@@ -154,6 +154,26 @@ impl Host {
     }
 }
 
+/// Adds what the executor shares with the stages and with other tenants.
+fn complete_config(config: &mut ExecutorConfig, stages: &Stages, host: &Host, id: &TenantId) {
+    config.secret_caches = stages.secret_caches();
+    config.read_large_value = stages.large_value_reader();
+    config.attempts = Some(stages.attempts());
+    config.gpu_claims = host.gpus.of_tenant(id);
+    let residents = Residents::new(host.cpu_millis, host.resources.clone());
+    config.residents = Arc::new(Mutex::new(residents));
+}
+
+/// The weight of a tenant that runs only its adopted trials.
+fn initial_cpu_weight(config: &ExecutorConfig, recovery: &Recovery) -> Option<CpuWeight> {
+    let cgroups = config.limits.as_ref()?.cgroups.as_ref()?;
+    let mut weight = CpuWeight::of(cgroups)?;
+    for (fence, task) in &recovery.tasks {
+        weight.add(*fence, task.resources.cpu_millis);
+    }
+    Some(weight)
+}
+
 impl Tenant {
     /// Adopts what an earlier daemon left running.
     fn start(
@@ -168,12 +188,7 @@ impl Tenant {
             broker,
             ..
         } = parts;
-        config.secret_caches = stages.secret_caches();
-        config.read_large_value = stages.large_value_reader();
-        config.attempts = Some(stages.attempts());
-        config.gpu_claims = host.gpus.of_tenant(&id);
-        let residents = Residents::new(host.cpu_millis, host.resources.clone());
-        config.residents = Arc::new(Mutex::new(residents));
+        complete_config(&mut config, &stages, &host, &id);
         stages.set_environment(config.secret_variables());
         let bell = mailbox.clone();
         stages.set_wake(move || bell.ring());
@@ -201,17 +216,7 @@ impl Tenant {
         }
 
         let recovery = Recovery::take_from(&mut runner, &id);
-        let cgroups = config
-            .limits
-            .as_ref()
-            .and_then(|limits| limits.cgroups.as_ref());
-        let mut cpu_weight = cgroups.and_then(CpuWeight::of);
-        if let Some(weight) = &mut cpu_weight {
-            for (fence, task) in &recovery.tasks {
-                weight.add(*fence, task.resources.cpu_millis);
-            }
-        }
-
+        let cpu_weight = initial_cpu_weight(&config, &recovery);
         Ok(Tenant {
             id,
             host,

@@ -22,6 +22,10 @@ pub(super) struct CommandLine {
     pub virtual_env: Option<VirtualEnvironment>,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the command is empty or contains a NUL character")]
+pub(super) struct InvalidCommand;
+
 /// Runs a command on the terminal `$0`.
 const REDIRECT_SCRIPT: &str = r#"exec "$@" <"$0" >"$0" 2>&1"#;
 
@@ -40,7 +44,7 @@ pub(super) fn command_line(
     environment: Option<VirtualEnvironment>,
     terminal: Option<&Path>,
     report: Option<&Path>,
-) -> Result<CommandLine, String> {
+) -> Result<CommandLine, InvalidCommand> {
     let TaskLaunch {
         task,
         project,
@@ -70,10 +74,12 @@ pub(super) fn command_line(
 
     // The builder comes first, so that a shell in the step finds the packages, too, and so that
     // the build is not traced.
-    if let Some(environment) = environment.as_ref().filter(|it| !it.is_built) {
+    if let Some(environment) = &environment
+        && !environment.is_built
+    {
         line = line.and_then(|line| line.prefixed_with(&environment.argv_prefix()));
     }
-    let line = line.ok_or("the command is empty or contains a NUL character")?;
+    let line = line.ok_or(InvalidCommand)?;
     Ok(CommandLine {
         virtual_env: environment,
         ..line
@@ -92,7 +98,7 @@ impl CommandLine {
         let active = self
             .virtual_env
             .iter()
-            .flat_map(|it| it.variables(task, inherited));
+            .flat_map(|environment| environment.variables(task, inherited));
         active.chain(secrets.iter().cloned()).collect()
     }
 

@@ -126,7 +126,7 @@ impl TrialFiles {
         let is_new = |file: &fs::Metadata| {
             file.ctime().saturating_mul(1_000_000) + file.ctime_nsec() / 1_000 >= since_us
         };
-        let is_on_device = |path| fs::metadata(path).is_ok_and(|it| it.dev() == device);
+        let is_on_device = |path| fs::metadata(path).is_ok_and(|metadata| metadata.dev() == device);
         let _entered = self.rights.enter();
         run_as::impersonate(|| {
             let mut total = DiskUse::default();

@@ -79,7 +79,7 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
                     .map(str::to_owned)
                     .collect();
                 let pool =
-                    words_after(lines, &format!("pool-{fence}")).find_map(|it| it.parse().ok());
+                    words_after(lines, &format!("pool-{fence}")).find_map(|word| word.parse().ok());
                 (
                     fence,
                     JournalEntry {
@@ -177,7 +177,7 @@ fn seal(encoder: &mut StartEncoder, entries: &[JournalEntry], out: &mut Vec<u8>)
     let gpus = with_gpus.map(|entry| format!("{} {}\n", entry.start.fence, entry.gpus.join(" ")));
     let pools = entries
         .iter()
-        .filter_map(|it| Some(format!("pool-{} {}\n", it.start.fence, it.pool?)));
+        .filter_map(|entry| Some(format!("pool-{} {}\n", entry.start.fence, entry.pool?)));
     let lines: String = gpus.chain(pools).collect();
     let starts = entries.iter().map(|entry| entry.start.clone());
     let mut body = first.segment.to_le_bytes().to_vec();

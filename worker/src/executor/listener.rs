@@ -37,6 +37,14 @@ pub struct Listener {
     reported_outputs: Vec<(PathBuf, bool)>,
 }
 
+/// How a process has ended.
+struct Verdict {
+    status: TrialStatus,
+    outputs: Vec<OutputValue>,
+    /// The worker's own error message; empty if it has none.
+    message: String,
+}
+
 impl Listener {
     pub fn new(shared: Arc<Shared>) -> Self {
         Listener {
@@ -189,16 +197,17 @@ impl Listener {
     fn on_exited(&mut self, exited: &Exited) {
         let fence = Fence(exited.fence);
         debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "process exited");
-        let Some(running) = self.shared.trials().remove(fence) else {
+        let Some(mut running) = self.shared.trials().remove(fence) else {
             return;
         };
 
         running.close_metrics(&self.shared.logs);
         let disk_fault = self.disk_fault(&running, exited);
-        let out_of_disk = disk_fault
-            .as_ref()
-            .map(|_| TrialStatus::Failed(ExitReason::OutOfDisk));
-        let exit_status = out_of_disk.or_else(|| status_of(exited));
+        let exit_status = if disk_fault.is_some() {
+            Some(TrialStatus::Failed(ExitReason::OutOfDisk))
+        } else {
+            status_of(exited)
+        };
 
         // Such a trial is not published.
         if matches!(exit_status, None | Some(TrialStatus::Cancelled))
@@ -206,126 +215,143 @@ impl Listener {
         {
             outputs::remove_report(&running.output);
         }
-
-        let has_output_files = exit_status == Some(TrialStatus::Succeeded);
-        let report = |bytes: &[u8]| {
-            let stream = LogStream::Stderr;
-            let at = Some(clock::wall());
-            self.shared.logs.append(
+        let Some(exit_status) = exit_status else {
+            self.shared.logs.finish(fence, exited.omitted, false);
+            running.remove_outputs();
+            self.reports.push(TrialReport::Returned {
                 fence,
-                LogText {
-                    stream,
-                    at,
-                    omitted_bytes: 0,
-                    bytes,
-                },
-            );
+                started: true,
+            });
+            return;
         };
 
-        let (status, mut outputs, message) = match exit_status {
-            None => {
-                self.shared.logs.finish(fence, exited.omitted, false);
-                running.remove_outputs();
-                self.reports.push(TrialReport::Returned {
-                    fence,
-                    started: true,
-                });
-                return;
-            }
-            Some(TrialStatus::Succeeded) => collect_outputs(&running, &report),
-            Some(status) => {
-                let mut code_outputs = outputs::read_identities(&running.output);
-                running.remove_outputs();
-                let is_reported_oom =
-                    take_report(&mut code_outputs, code_identity::OUT_OF_MEMORY).is_some();
-
-                // A kill at a limit is claimed too, so that no other step is blamed for it.
-                let may_be_oom = was_killed(&status) || exited.cause == ExitCause::MemoryLimit;
-                let is_oom = is_reported_oom || may_be_oom && self.shared.oom.claim_kill();
-                let out_of_memory = TrialStatus::Failed(ExitReason::OutOfMemory);
-                if let Some(message) = disk_fault.or_else(|| self.limit_message(&running, exited)) {
-                    report(format!("{message}\n").as_bytes());
-                }
-
-                let timeout = running.task_and_dir.0.time_limit;
-                let timeout = timeout.filter(|_| exited.cause == ExitCause::LoadTimeLimit);
-                let message = timeout.map(load_timeout).unwrap_or_default();
-                (
-                    if is_oom { out_of_memory } else { status },
-                    code_outputs,
-                    message,
-                )
-            }
+        let has_output_files = exit_status == TrialStatus::Succeeded;
+        let mut verdict = if has_output_files {
+            collect_outputs(&running, &|bytes| self.append_stderr(fence, bytes))
+        } else {
+            self.diagnose(&running, exited, exit_status, disk_fault)
         };
-
-        let usage = usage_of(&running.task_and_dir.0, exited.usage, &mut outputs);
+        let usage = usage_of(&running.task_and_dir.0, exited.usage, &mut verdict.outputs);
         self.shared
             .trials()
             .cold_steps
-            .record_status(running.fork_step, &status);
+            .record_status(running.fork_step.take(), &verdict.status);
         let has_environment = running
             .attempt
             .as_ref()
-            .is_none_or(|attempt| attempt.add_environment(&mut outputs));
-        let failed = matches!(status, TrialStatus::Failed(_));
-        running
-            .metrics
-            .summarize(&self.shared.logs, &running.returns, &mut outputs);
-
-        // The last line of a failed attempt is shown as its error.
-        if !failed {
-            running.metrics.report_losses(&self.shared.logs);
-        }
-        let finished = self.shared.logs.finish(fence, exited.omitted, failed);
-        let duration = Span(exited.duration_us);
-        let outcome = Outcome {
-            fence,
-            status,
-            started_at: running
-                .started_at
-                .unwrap_or_else(|| WallTime(clock::wall().0 - duration.0 as i64)),
-            duration,
-            outputs,
-            log: finished.location,
-            last_lines: last_lines_with(&finished, &message).into(),
-            usage,
-        };
-        let publishes = running.publishes
-            || !has_environment
-            || outputs::needs_catalog(&outcome.outputs)
-            || outcome
-                .outputs
-                .iter()
-                .any(|output| names_data(output, &running.kinds))
-            || running
-                .attempt
-                .as_ref()
-                .is_some_and(|attempt| attempt.has_inputs());
+            .is_none_or(|attempt| attempt.add_environment(&mut verdict.outputs));
+        let outcome = self.conclude(&running, exited, verdict, usage);
 
         // A trial that publishes files needs its output files until it is published.
+        let publishes = !has_environment || has_data_to_publish(&running, &outcome);
         if has_output_files && !publishes {
             self.reported_outputs
                 .push((running.output.clone(), running.parameters.is_some()));
         }
-        let report = if publishes && status != TrialStatus::Cancelled {
-            let (task, directory) = running.task_and_dir;
-            let output = running.output;
-            let workspace = running.workspace;
-            let masks = running.masks.map(Box::new);
-            let ended = EndedTrial {
-                task,
-                directory,
-                output,
-                workspace,
-                masks,
-            };
-            self.shared.trials().ended.insert(fence, ended);
-            self.shared.backlog.add(fence, outcome.bytes());
-            TrialReport::NeedsPublishing(outcome)
+        if publishes && outcome.status != TrialStatus::Cancelled {
+            self.request_publishing(running, outcome);
         } else {
-            TrialReport::Finished(outcome)
+            self.reports.push(TrialReport::Finished(outcome));
+        }
+    }
+
+    fn append_stderr(&self, fence: Fence, bytes: &[u8]) {
+        let text = LogText {
+            stream: LogStream::Stderr,
+            at: Some(clock::wall()),
+            omitted_bytes: 0,
+            bytes,
         };
-        self.reports.push(report);
+        self.shared.logs.append(fence, text);
+    }
+
+    /// Finds out why a process has not succeeded, and removes its output files.
+    fn diagnose(
+        &self,
+        running: &RunningTrial,
+        exited: &Exited,
+        exit_status: TrialStatus,
+        disk_fault: Option<String>,
+    ) -> Verdict {
+        let mut outputs = outputs::read_identities(&running.output);
+        running.remove_outputs();
+
+        let is_reported_oom = take_report(&mut outputs, code_identity::OUT_OF_MEMORY).is_some();
+        // A kill at a limit is claimed too, so that no other step is blamed for it.
+        let may_be_oom = was_killed(&exit_status) || exited.cause == ExitCause::MemoryLimit;
+        let is_oom = if may_be_oom && !is_reported_oom {
+            self.shared.oom.claim_kill()
+        } else {
+            is_reported_oom
+        };
+        let status = if is_oom {
+            TrialStatus::Failed(ExitReason::OutOfMemory)
+        } else {
+            exit_status
+        };
+
+        if let Some(message) = disk_fault.or_else(|| self.limit_message(running, exited)) {
+            self.append_stderr(Fence(exited.fence), format!("{message}\n").as_bytes());
+        }
+        let message = match running.task_and_dir.0.time_limit {
+            Some(limit) if exited.cause == ExitCause::LoadTimeLimit => load_timeout(limit),
+            _ => String::new(),
+        };
+        Verdict {
+            status,
+            outputs,
+            message,
+        }
+    }
+
+    /// Closes the metrics and the log of a trial, and returns its outcome.
+    fn conclude(
+        &self,
+        running: &RunningTrial,
+        exited: &Exited,
+        mut verdict: Verdict,
+        usage: Option<ResourceUsage>,
+    ) -> Outcome {
+        let fence = Fence(exited.fence);
+        let logs = &self.shared.logs;
+        let failed = matches!(verdict.status, TrialStatus::Failed(_));
+        running
+            .metrics
+            .summarize(logs, &running.returns, &mut verdict.outputs);
+
+        // The last line of a failed attempt is shown as its error.
+        if !failed {
+            running.metrics.report_losses(logs);
+        }
+        let finished = logs.finish(fence, exited.omitted, failed);
+
+        let duration = Span(exited.duration_us);
+        Outcome {
+            fence,
+            status: verdict.status,
+            started_at: running
+                .started_at
+                .unwrap_or_else(|| WallTime(clock::wall().0 - duration.0 as i64)),
+            duration,
+            outputs: verdict.outputs,
+            log: finished.location,
+            last_lines: last_lines_with(&finished, &verdict.message).into(),
+            usage,
+        }
+    }
+
+    fn request_publishing(&mut self, running: RunningTrial, outcome: Outcome) {
+        let (task, directory) = running.task_and_dir;
+        let ended = EndedTrial {
+            task,
+            directory,
+            output: running.output,
+            workspace: running.workspace,
+            masks: running.masks.map(Box::new),
+        };
+        self.shared.trials().ended.insert(outcome.fence, ended);
+        self.shared.backlog.add(outcome.fence, outcome.bytes());
+        self.reports.push(TrialReport::NeedsPublishing(outcome));
     }
 
     /// The error of a trial that was killed for filling the disk, or that has failed before the
@@ -453,6 +479,19 @@ impl Listener {
     }
 }
 
+fn has_data_to_publish(running: &RunningTrial, outcome: &Outcome) -> bool {
+    running.publishes
+        || outputs::needs_catalog(&outcome.outputs)
+        || outcome
+            .outputs
+            .iter()
+            .any(|output| names_data(output, &running.kinds))
+        || running
+            .attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.has_inputs())
+}
+
 /// Whether the host is temporarily out of processes, memory, files or space.
 fn is_host_fault(error: Errno) -> bool {
     matches!(
@@ -483,7 +522,8 @@ fn status_of(exited: &Exited) -> Option<TrialStatus> {
 
 /// Removes what the client of a container has reported among the code identities.
 fn take_report(outputs: &mut Vec<OutputValue>, kind: &str) -> Option<String> {
-    let is_report = |it: &OutputValue| OutputKind::CodeIdentity.name_in(&it.key) == Some(kind);
+    let is_report =
+        |output: &OutputValue| OutputKind::CodeIdentity.name_in(&output.key) == Some(kind);
     let index = outputs.iter().position(is_report)?;
     Some(outputs.remove(index).value.unquoted())
 }
@@ -492,16 +532,18 @@ fn take_report(outputs: &mut Vec<OutputValue>, kind: &str) -> Option<String> {
 /// container of an engine, or wherever a plugin puts it.
 fn usage_of(task: &Task, measured: Usage, outputs: &mut Vec<OutputValue>) -> Option<ResourceUsage> {
     let reported = take_report(outputs, code_identity::USAGE);
-    let used = match reported.filter(|_| task.environment.container.is_some()) {
-        _ if task.environment.executor.is_some() => return None,
-        Some(report) => {
+    if task.environment.executor.is_some() {
+        return None;
+    }
+    let used = match reported {
+        Some(report) if task.environment.container.is_some() => {
             let (cpu_us, peak_memory) = report.split_once(' ')?;
             Usage {
                 cpu_us: cpu_us.parse().ok()?,
                 peak_memory: peak_memory.parse().ok()?,
             }
         }
-        None => measured,
+        _ => measured,
     };
 
     Some(ResourceUsage {
@@ -533,10 +575,7 @@ fn was_killed(status: &TrialStatus) -> bool {
 
 /// The status of a process that exited with 0: a failure if its outputs cannot be read. `report`
 /// appends to the log of the process.
-fn collect_outputs(
-    running: &RunningTrial,
-    report: &dyn Fn(&[u8]),
-) -> (TrialStatus, Vec<OutputValue>, String) {
+fn collect_outputs(running: &RunningTrial, report: &dyn Fn(&[u8])) -> Verdict {
     let parameters = running.parameters.as_ref();
     let collected = outputs::collect(
         &running.output,
@@ -549,19 +588,22 @@ fn collect_outputs(
             if let Some(masks) = &running.masks {
                 report(secrets::mask_outputs(masks, &mut outputs).as_bytes());
             }
-            (TrialStatus::Succeeded, outputs, String::new())
+            Verdict {
+                status: TrialStatus::Succeeded,
+                outputs,
+                message: String::new(),
+            }
         }
         Err(error) => {
             let masked = running
                 .masks
                 .as_ref()
                 .map(|masks| masks.mask_str(&error.to_string()));
-            let message = masked.unwrap_or_else(|| error.to_string());
-            (
-                TrialStatus::Failed(ExitReason::InvalidOutput),
-                Vec::new(),
-                message,
-            )
+            Verdict {
+                status: TrialStatus::Failed(ExitReason::InvalidOutput),
+                outputs: Vec::new(),
+                message: masked.unwrap_or_else(|| error.to_string()),
+            }
         }
     }
 }

@@ -24,6 +24,7 @@ use dagmar_common::scope::Scope;
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_supervisor::limits::NO_DEADLINE;
+use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{ExitCause, Request, RequestBatch, Spawn};
 pub use pools::Admitted;
@@ -48,8 +49,9 @@ use crate::task::environment::TrialEnvironment;
 use crate::task::homes::{RunHome, RunHomes};
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
+use crate::task::secrets::TaskSecrets;
 use crate::task::variables::{EDITABLE_ROOT, TRACE_REPORT, TRACED};
-use crate::task::warm_start::ColdSteps;
+use crate::task::warm_start::{ColdSteps, ForkContext, StepKey};
 use crate::task::{exported_variables, outputs, secrets};
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
 use crate::{pool_locks, run_as};
@@ -81,6 +83,28 @@ pub struct TrialRunner {
     follows_crash: bool,
     /// The supervisor was started by an earlier daemon.
     is_adopted: bool,
+}
+
+/// What a trial runs, and where.
+struct SpawnPlan<'a> {
+    start: &'a StartTrial,
+    workspace: Option<&'a Workspace>,
+    /// The project, or the trial's copy of it.
+    project: &'a Path,
+    line: CommandLine,
+    /// None if the trial does not run under the tracer.
+    tracer_report: Option<PathBuf>,
+}
+
+/// What this host has set aside for a trial.
+struct Reservation {
+    pool_lock: Option<PackedStrings>,
+    attempt: Option<Arc<Attempt>>,
+    attempt_variables: PackedStrings,
+    home: Option<Arc<RunHome>>,
+    home_variables: Vec<(String, Vec<u8>)>,
+    /// The pool of the resident process that serves it.
+    resident_pool: Option<u64>,
 }
 
 impl TrialRunner {
@@ -180,7 +204,7 @@ impl TrialRunner {
 
         let project = config.directory.clone();
         let python = config.install_python()?;
-        for limits in shared.limits.iter() {
+        if let Some(limits) = &shared.limits {
             limits.share_with(&supervisor);
         }
 
@@ -353,118 +377,210 @@ impl TrialRunner {
             return Err(StartRefusal::Returned(None));
         }
 
-        let project = self.base_dir(workspace.as_ref());
-        let report = self.tracer_report(trials, start);
-        let line = self.command_line_for(start, command, workspace.as_ref(), report.as_deref())?;
-        let roots = [project, &self.project];
-        let secret_cache = self.secret_caches.for_trial(start);
-        let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
-            .map_err(|reason| StartRefusal::permanent(fence, &reason, Errno::NOKEY))?;
-        if !self.secret_caches.has_room_for_masks(&secrets) {
-            return Err(StartRefusal::Returned(None));
-        }
+        let plan = self.plan_spawn(trials, start, command, workspace.as_ref())?;
+        let (secrets, masks) = self.resolve_secrets(&plan)?;
+        let reservation = self.reserve(trials, &plan)?;
+        let mut environment = self.prepare_environment(trials, &plan, &reservation, &secrets)?;
 
-        let masks = self.secret_caches.masks(&secrets).map_err(|too_large| {
-            StartRefusal::permanent(fence, &too_large.to_string(), Errno::TOOBIG)
-        })?;
-        if !self.allocate(trials, start) {
-            return Err(StartRefusal::Returned(None));
-        }
+        let additions = &mut environment.additions;
+        let fork_step = self.request_fork(trials, &plan, &reservation, additions, spawns);
+        let publishes = publishes(start, plan.workspace, &environment.output)?;
+        let pool_lock = reservation.pool_lock.as_ref();
+        push_lock_and_secrets(fence, pool_lock, &secrets.values, spawns);
+        pools::push_requests(start, reservation.resident_pool, spawns);
+        self.push_spawn(&plan, &environment, spawns);
 
-        let lock = self.pool_lock(start)?;
-        let mut own_variables = PackedStrings::new();
-        let attempt = self
-            .attempts
-            .as_ref()
-            .map(|it| it.begin(start, &mut own_variables));
-        let write_failed = |error| StartRefusal::write_failed("the scratch directories", &error);
-        let attempt = attempt.transpose().map_err(write_failed)?;
-        self.add_python_environment(attempt.as_deref(), &line, project, &mut own_variables);
-        let home = self.acquire_home(start)?;
-        let home_variables = Vec::from_iter(home.iter().flat_map(|it| it.variables(&start.task)));
-        let found = [&home_variables[..], &secrets.variables].concat();
-        let variables = &line.variables(&start.task, &self.environment, &found);
-        let pool = self.residents().pool_of(fence);
-        let pending = &mut trials.pending_requests;
-        let prepared = match pool {
-            Some(_) => trials
-                .environments
-                .prepare_resident(start, variables, pending),
-            None => trials
-                .environments
-                .prepare(start, line.collects_exports, variables, pending),
-        };
-
-        let prepared = prepared.map_err(|error| StartRefusal::parameters_failed(fence, &error))?;
-        let TrialEnvironment {
-            key,
-            id: environment_id,
-            mut additions,
-            output,
-        } = prepared;
-        for entry in own_variables.view().iter() {
-            additions.push(entry.to_bytes());
-        }
-
-        trials.gpus.add_variable(start, &mut additions);
-        if let Some(report) = &report {
-            additions.push_entry(TRACED, b"1");
-            if pool.is_some() {
-                additions.push_entry(TRACE_REPORT, report.as_os_str().as_bytes());
-            }
-        }
-
-        let project_dir = (project, workspace.is_some());
-        let python = (&self.python, line.virtual_env.as_ref());
-        // The tracer would miss what a warm interpreter has imported.
-        let may_fork = self.terminal.is_none() && !self.is_adopted && report.is_none();
-        let fork = (may_fork && pool.is_none()).then(|| {
-            let home = &home_variables;
-            trials
-                .cold_steps
-                .request_fork(python, start, project_dir, home, &mut additions, spawns)
-        });
-        let directory = self.working_dir_of(start, workspace.as_ref());
-        let publishes = publishes(start, workspace.as_ref(), &output)?;
-        push_lock_and_secrets(fence, lock.as_ref(), &secrets.values, spawns);
-        pools::push_requests(start, pool, spawns);
-        spawns.push(&Request::Spawn(Spawn {
-            fence: fence.0,
-            environment: environment_id,
-            additions: additions.view(),
-            directory: directory.as_ref().unwrap_or(&self.directory).view(),
-            argv: line.argv.view(),
-            time_limit_us: start.task.time_limit.map(|limit| limit.0),
-            grace_us: self.grace_us,
-            output_max: LOG_BYTES_MAX,
-            exclusive: start.task.guarantees.exclusive,
-            cpu_millis: start.task.resources.cpu_millis,
-            limits: self.shared.limits_of(&start.task),
-        }));
         trials.records.requested(fence, recorded_trial(start));
         let running = RunningTrial {
-            metrics: Arc::new(MetricFile::new(fence, &output, masks.clone())),
-            key,
-            output,
-            parameters: line
+            metrics: Arc::new(MetricFile::new(fence, &environment.output, masks.clone())),
+            key: environment.key,
+            output: environment.output,
+            parameters: plan
+                .line
                 .collects_exports
-                .then(|| given_parameters(start, attempt.as_deref())),
+                .then(|| given_parameters(start, reservation.attempt.as_deref())),
             returns: start.task.returns.clone(),
             masks,
             kinds: Arc::clone(&start.kinds),
-            program: line.program,
-            fork_step: fork.flatten(),
+            program: plan.line.program,
+            fork_step,
             started_at: None,
             files: None,
             disk_fault: None,
-            task_and_dir: (start.task.clone(), task_directory(&start.task, project)),
+            task_and_dir: (
+                start.task.clone(),
+                task_directory(&start.task, plan.project),
+            ),
             publishes,
             workspace,
-            attempt,
-            home,
+            attempt: reservation.attempt,
+            home: reservation.home,
         };
         trials.running.insert(fence, running);
         Ok(())
+    }
+
+    fn plan_spawn<'a>(
+        &'a self,
+        trials: &Trials,
+        start: &'a StartTrial,
+        command: &TaskCommand,
+        workspace: Option<&'a Workspace>,
+    ) -> Result<SpawnPlan<'a>, StartRefusal> {
+        let tracer_report = self.tracer_report(trials, start);
+        let line = self.command_line_for(start, command, workspace, tracer_report.as_deref())?;
+        Ok(SpawnPlan {
+            start,
+            workspace,
+            project: self.base_dir(workspace),
+            line,
+            tracer_report,
+        })
+    }
+
+    fn resolve_secrets(
+        &self,
+        plan: &SpawnPlan<'_>,
+    ) -> Result<(TaskSecrets, Option<Masks>), StartRefusal> {
+        let start = plan.start;
+        let roots = [plan.project, &self.project];
+        let secret_cache = self.secret_caches.for_trial(start);
+        let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
+            .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::NOKEY))?;
+
+        if !self.secret_caches.has_room_for_masks(&secrets) {
+            return Err(StartRefusal::Returned(None));
+        }
+        let masks = self
+            .secret_caches
+            .masks(&secrets)
+            .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::TOOBIG))?;
+        Ok((secrets, masks))
+    }
+
+    fn reserve(
+        &self,
+        trials: &mut Trials,
+        plan: &SpawnPlan<'_>,
+    ) -> Result<Reservation, StartRefusal> {
+        let start = plan.start;
+        if !self.allocate(trials, start) {
+            return Err(StartRefusal::Returned(None));
+        }
+        let pool_lock = self.pool_lock(start)?;
+
+        let mut attempt_variables = PackedStrings::new();
+        let attempt = self
+            .attempts
+            .as_ref()
+            .map(|attempts| attempts.begin(start, &mut attempt_variables))
+            .transpose()
+            .map_err(|error| StartRefusal::write_failed("the scratch directories", &error))?;
+        self.add_python_environment(attempt.as_deref(), plan, &mut attempt_variables);
+
+        let home = self.acquire_home(start)?;
+        let home_variables = match &home {
+            Some(home) => home.variables(&start.task),
+            None => Vec::new(),
+        };
+
+        let resident_pool = self.residents().pool_of(start.fence);
+        Ok(Reservation {
+            pool_lock,
+            attempt,
+            attempt_variables,
+            home,
+            home_variables,
+            resident_pool,
+        })
+    }
+
+    fn prepare_environment(
+        &self,
+        trials: &mut Trials,
+        plan: &SpawnPlan<'_>,
+        reservation: &Reservation,
+        secrets: &TaskSecrets,
+    ) -> Result<TrialEnvironment, StartRefusal> {
+        let start = plan.start;
+        let is_resident = reservation.resident_pool.is_some();
+        let found = [&reservation.home_variables[..], &secrets.variables].concat();
+        let variables = plan.line.variables(&start.task, &self.environment, &found);
+
+        let environments = &mut trials.environments;
+        let pending = &mut trials.pending_requests;
+        let prepared = if is_resident {
+            environments.prepare_resident(start, &variables, pending)
+        } else {
+            environments.prepare(start, plan.line.collects_exports, &variables, pending)
+        };
+        let mut environment =
+            prepared.map_err(|error| StartRefusal::parameters_failed(start.fence, &error))?;
+
+        let additions = &mut environment.additions;
+        for entry in reservation.attempt_variables.view().iter() {
+            additions.push(entry.to_bytes());
+        }
+        trials.gpus.add_variable(start, additions);
+        if let Some(report) = &plan.tracer_report {
+            additions.push_entry(TRACED, b"1");
+            if is_resident {
+                additions.push_entry(TRACE_REPORT, report.as_os_str().as_bytes());
+            }
+        }
+        Ok(environment)
+    }
+
+    /// Asks for a warm start, if the trial can have one, and then returns its step.
+    fn request_fork(
+        &self,
+        trials: &Trials,
+        plan: &SpawnPlan<'_>,
+        reservation: &Reservation,
+        additions: &mut PackedStrings,
+        spawns: &mut RequestBatch,
+    ) -> Option<StepKey> {
+        if self.terminal.is_some() || self.is_adopted || reservation.resident_pool.is_some() {
+            return None;
+        }
+        // The tracer would miss what a warm interpreter has imported.
+        if plan.tracer_report.is_some() {
+            return None;
+        }
+
+        let context = ForkContext {
+            python: &self.python,
+            environment: plan.line.virtual_env.as_ref(),
+            project: plan.project,
+            is_copy: plan.workspace.is_some(),
+            home_variables: &reservation.home_variables,
+        };
+        trials
+            .cold_steps
+            .request_fork(plan.start, &context, additions, spawns)
+    }
+
+    fn push_spawn(
+        &self,
+        plan: &SpawnPlan<'_>,
+        environment: &TrialEnvironment,
+        spawns: &mut RequestBatch,
+    ) {
+        let task = &plan.start.task;
+        let directory = self.working_dir_of(plan.start, plan.workspace);
+        spawns.push(&Request::Spawn(Spawn {
+            fence: plan.start.fence.0,
+            environment: environment.id,
+            additions: environment.additions.view(),
+            directory: directory.as_ref().unwrap_or(&self.directory).view(),
+            argv: plan.line.argv.view(),
+            time_limit_us: task.time_limit.map(|limit| limit.0),
+            grace_us: self.grace_us,
+            output_max: LOG_BYTES_MAX,
+            exclusive: task.guarantees.exclusive,
+            cpu_millis: task.resources.cpu_millis,
+            limits: self.shared.limits_of(task),
+        }));
     }
 
     fn acquire_home(&self, start: &StartTrial) -> Result<Option<Arc<RunHome>>, StartRefusal> {
@@ -480,16 +596,16 @@ impl TrialRunner {
     fn add_python_environment(
         &self,
         attempt: Option<&Attempt>,
-        line: &CommandLine,
-        project: &Path,
+        plan: &SpawnPlan<'_>,
         variables: &mut PackedStrings,
     ) {
-        let managed = line.virtual_env.as_ref();
+        let project = plan.project;
+        let managed = plan.line.virtual_env.as_ref();
         if managed.is_some_and(|managed| managed.links_project) {
             variables.push_entry(EDITABLE_ROOT, project.as_os_str().as_bytes());
         }
         if let Some((attempts, attempt)) = self.attempts.as_ref().zip(attempt) {
-            attempts.record_environment(attempt, &line.program, managed, project, variables);
+            attempts.record_environment(attempt, &plan.line.program, managed, project, variables);
         }
     }
 
@@ -524,10 +640,10 @@ impl TrialRunner {
             python,
             limits: self.shared.limits_of(task),
         };
-        let line = environment.and_then(|environment| {
-            run_as::impersonate(|| command_line(command, launch, environment, terminal, report))
-        });
-        line.map_err(|reason| StartRefusal::permanent(start.fence, &reason, Errno::INVAL))
+        let environment = environment
+            .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::INVAL))?;
+        run_as::impersonate(|| command_line(command, launch, environment, terminal, report))
+            .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::INVAL))
     }
 
     /// The working directory of a trial; None for the default one.
@@ -604,7 +720,7 @@ impl TrialRunner {
         trials
             .running
             .iter()
-            .filter_map(|(fence, it)| Some((*fence, it.files.clone()?)))
+            .filter_map(|(fence, trial)| Some((*fence, trial.files.clone()?)))
             .collect()
     }
 
@@ -671,7 +787,8 @@ fn publishes(
         return Ok(true);
     }
     // The directory of a resident process is neither searched nor removed after a trial.
-    let has_files = workspace.is_some_and(|it| it.pool().is_none() || !start.task.keep.is_empty());
+    let has_files = workspace
+        .is_some_and(|workspace| workspace.pool().is_none() || !start.task.keep.is_empty());
     Ok(start.task.is_traced() || has_files || returns_data(&start.task))
 }
 

@@ -161,7 +161,7 @@ impl Residents {
         }
         let trials = running.chain([(fence, task)]);
         let fresh: Vec<_> = trials
-            .filter(|(it, _)| !self.assigned.contains_key(it))
+            .filter(|(fence, _)| !self.assigned.contains_key(fence))
             .collect();
         for (name, _) in &task.placement.amounts {
             let held = |group: &Group| amount_of(&group.amounts, name);
@@ -171,7 +171,8 @@ impl Residents {
             let of_trials = of_trials.fold(0, u64::saturating_add);
             loop {
                 let of_pools = self.groups.values();
-                let of_pools = of_pools.map(|it| held(it).saturating_mul(it.pools.len() as u64));
+                let of_pools =
+                    of_pools.map(|group| held(group).saturating_mul(group.pools.len() as u64));
                 if of_pools.fold(of_trials, u64::saturating_add) <= amount_of(&self.totals, name) {
                     break;
                 }
@@ -230,7 +231,7 @@ impl Residents {
             .pools
             .iter()
             .enumerate()
-            .filter(|(_, it)| is_shared || it.trials == 0);
+            .filter(|(_, pool)| is_shared || pool.trials == 0);
         let index = match free.max_by_key(|(_, pool)| pool.last_used) {
             Some((index, _)) => index,
             None if group.pools.len() < group.pools_max => {
@@ -282,7 +283,7 @@ impl Residents {
             let is_released = |pool: &Pool| pool.trials == 0 && is_selected(*key, group, pool);
             let selected: Vec<usize> = (0..group.pools.len())
                 .rev()
-                .filter(|it| is_released(&group.pools[*it]))
+                .filter(|index| is_released(&group.pools[*index]))
                 .collect();
             self.released.extend(
                 selected

@@ -187,7 +187,10 @@ impl Shared {
 fn follow_metrics(shared: &Weak<Shared>, logs: &LogStore) {
     loop {
         std::thread::sleep(METRICS_POLL_INTERVAL);
-        let Some(files) = shared.upgrade().and_then(|it| it.trials().metric_files()) else {
+        let Some(files) = shared
+            .upgrade()
+            .and_then(|shared| shared.trials().metric_files())
+        else {
             return;
         };
         for file in files.iter() {
@@ -246,7 +249,7 @@ impl Trials {
             let pool = self
                 .running
                 .get(&start.fence)
-                .and_then(|it| it.workspace.as_ref()?.pool());
+                .and_then(|trial| trial.workspace.as_ref()?.pool());
             JournalEntry {
                 start: start.clone(),
                 segment,

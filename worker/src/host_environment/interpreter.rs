@@ -158,8 +158,9 @@ impl Interpreter {
         let is_declared = self.variables.iter().any(|(name, _)| name == PATH)
             || self.program.as_ref().is_some_and(|name| name.contains('/'));
         for candidate in candidates {
-            let is_executable = fs::metadata(&candidate)
-                .is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0);
+            let is_executable = fs::metadata(&candidate).is_ok_and(|metadata| {
+                metadata.is_file() && metadata.permissions().mode() & 0o111 != 0
+            });
             if is_executable || is_declared {
                 watched.add(&candidate);
             }

@@ -127,11 +127,14 @@ impl MetricFile {
     /// Records the values that the attempt returns as metrics, and adds the summary to its outputs.
     pub fn summarize(&self, logs: &LogStore, returns: &[Return], outputs: &mut Vec<OutputValue>) {
         let mut follower = lock(&self.0);
-        for Return { name, .. } in returns.iter().filter(|it| it.kind == ReturnKind::Metric) {
+        for Return { name, .. } in returns
+            .iter()
+            .filter(|returned| returned.kind == ReturnKind::Metric)
+        {
             let key = OutputKind::Parameter.key(name);
             // The Python runtime records its own, with a name in lower case.
             let recorded = follower.summary.metrics.get(&name.to_lowercase());
-            if let Some(OutputValue { value, .. }) = outputs.iter().find(|it| it.key == key)
+            if let Some(OutputValue { value, .. }) = outputs.iter().find(|output| output.key == key)
                 && recorded.is_none_or(|last| last.json != retained(value.raw_json()))
             {
                 follower.add(MetricRecord::tracked(
@@ -155,7 +158,8 @@ impl MetricFile {
 
     /// Tells the user, in the attempt's stderr, about metrics that were not recorded.
     pub fn report_losses(&self, logs: &LogStore) {
-        let (follower, mut text) = (lock(&self.0), String::new());
+        let follower = lock(&self.0);
+        let mut text = String::new();
         if let Some((count, reason)) = follower.ignored {
             let lines = format_count(count, "line");
             let reason = reason.describe();
@@ -246,7 +250,8 @@ impl Follower {
             None => {
                 // Splitting would break up a secret that contains a space.
                 let masked = self.masks.as_ref().map(|masks| masks.mask_str(line));
-                parse_words(masked.as_deref().unwrap_or(line)).and_then(|it| record_of(it, now))
+                parse_words(masked.as_deref().unwrap_or(line))
+                    .and_then(|words| record_of(words, now))
             }
         };
         match record {
@@ -328,7 +333,7 @@ fn parse_word(text: &str) -> Json {
     let is_overflow = |number: &f64| number.is_infinite() && text.contains(char::is_numeric);
     match (
         Value::infer(text).to_json(),
-        text.parse().ok().filter(|it| !is_overflow(it)),
+        text.parse().ok().filter(|number| !is_overflow(number)),
     ) {
         (Json::String(_), Some(number)) => step_metrics::number_to_json(number),
         (json, _) => json,

@@ -176,7 +176,11 @@ impl LogStore {
     /// Appends metrics at `position`, counted in their own bytes. Duplicates are skipped: the next
     /// daemon reads the metrics of an attempt from their start.
     pub fn append_metrics(&self, fence: Fence, position: u64, bytes: &[u8]) {
-        let Some(known) = lock(&self.inner).attempts.get(&fence).map(|it| it.metrics) else {
+        let Some(known) = lock(&self.inner)
+            .attempts
+            .get(&fence)
+            .map(|attempt| attempt.metrics)
+        else {
             return;
         };
         let repeated = usize::try_from(known.saturating_sub(position)).unwrap_or(usize::MAX);
@@ -192,7 +196,8 @@ impl LogStore {
     }
 
     pub fn append(&self, fence: Fence, text: LogText<&[u8]>) {
-        let (mut inner, mut omitted) = (lock(&self.inner), text.omitted_bytes);
+        let mut inner = lock(&self.inner);
+        let mut omitted = text.omitted_bytes;
         inner.unwritten += text.bytes.len();
         if inner.unwritten >= PENDING_BYTES {
             // The supervisor resends only a bounded amount to the next daemon.
@@ -239,11 +244,11 @@ impl LogStore {
         }
 
         let location = attempt.location(dropped);
-        inner.recent.extend(
-            location
-                .filter(|_| attempt.metrics > 0)
-                .map(|it| (fence, it)),
-        );
+        if let Some(location) = location
+            && attempt.metrics > 0
+        {
+            inner.recent.insert(fence, location);
+        }
         if inner.recent.len() > RECENT_ATTEMPTS_MAX {
             inner.recent.pop_first();
         }
@@ -381,11 +386,12 @@ impl Inner {
             let mut end = 0;
             let visited = visit_chunks(&self.directory, number, &mut |range, fence, payload| {
                 end = range.end;
-                let attempt = self
-                    .attempts
-                    .get_mut(&fence)
-                    .filter(|_| fences.contains(&fence));
-                let Some(attempt) = attempt else { return };
+                if !fences.contains(&fence) {
+                    return;
+                }
+                let Some(attempt) = self.attempts.get_mut(&fence) else {
+                    return;
+                };
                 attempt.segment = Some(number);
                 let offset = range.start;
                 let length = (range.end - range.start) as u32;

@@ -77,7 +77,7 @@ impl ClaimTable<'_> {
     /// Steps of one run do not exclude each other, and a nested run is part of the runs around it.
     fn is_same_family(&self, claim: &Claim, held: &Claim) -> bool {
         let is_enclosing =
-            |it: &Claim| it.run == held.run && claim.lineage.steps.contains(&it.step);
+            |outer: &Claim| outer.run == held.run && claim.lineage.steps.contains(&outer.step);
         claim.run == held.run
             || claim.lineage.ancestors.contains(&held.lineage.process)
             // From inside a container the processes around it are invisible.
@@ -112,12 +112,12 @@ impl ClaimTable<'_> {
                 }
                 if seen.insert(step.clone()) {
                     let belongs_to_step =
-                        |it: &&Claim| it.step == step || it.lineage.steps.contains(&step);
+                        |other: &&Claim| other.step == step || other.lineage.steps.contains(&step);
                     stack.extend(
                         self.claims
                             .iter()
                             .filter(belongs_to_step)
-                            .flat_map(|it| self.awaited_steps(it)),
+                            .flat_map(|member| self.awaited_steps(member)),
                     );
                 }
             }

@@ -25,15 +25,14 @@ impl PathSet {
         let base = Path::new(parsed.as_ref().map_or(pattern, PathPattern::base));
         let names = Path::new(pattern)
             .components()
-            .filter(|it| *it != Component::CurDir);
+            .filter(|component| *component != Component::CurDir);
         let rest: PathBuf = names.skip(base.components().count()).collect();
         let glob = Some(rest.to_string_lossy().into_owned()).filter(|rest| !rest.is_empty());
         let path = directory.join(base);
-        let link = path
-            .parent()
-            .zip(path.file_name())
-            .filter(|_| path.is_symlink());
-        let link = link.map(|(parent, name)| resolve(parent).join(name));
+        let link = match path.parent().zip(path.file_name()) {
+            Some((parent, name)) if path.is_symlink() => Some(resolve(parent).join(name)),
+            _ => None,
+        };
         let path_set = |base: PathBuf| PathSet {
             pattern: pattern.to_owned(),
             base: base.to_string_lossy().into_owned(),
@@ -61,7 +60,7 @@ impl PathSet {
         let Some(glob) = &outer.glob else { return true };
         let dir_prefix: String = between
             .iter()
-            .map(|it| it.to_string_lossy() + "/")
+            .map(|name| name.to_string_lossy() + "/")
             .collect();
         let inner_glob = inner.glob.as_deref().unwrap_or("**");
 
@@ -76,7 +75,7 @@ impl PathSet {
         let matches_inside = is_deep_enough
             && (start.starts_with(&inner_start) || inner_start.starts_with(start))
             && (end.ends_with(inner_end) || inner_end.ends_with(end));
-        let matches_name = || PathPattern::new(glob).is_ok_and(|it| it.matches(between));
+        let matches_name = || PathPattern::new(glob).is_ok_and(|pattern| pattern.matches(between));
         matches_inside || inner.glob.is_none() && matches_name()
     }
 }

@@ -216,10 +216,8 @@ impl AttemptTable {
         lock(&self.by_fence).remove(&fence);
         let scratch = self.scratch_dir(fence);
         let is_pristine = is_pristine(&scratch).ok()?;
-        let (mut free, renamed) = (
-            lock(&self.free),
-            self.root.join(format!("{FREE_PREFIX}{fence}")),
-        );
+        let mut free = lock(&self.free);
+        let renamed = self.root.join(format!("{FREE_PREFIX}{fence}"));
         if is_pristine && free.len() < FREE_DIRS_MAX && fs::rename(&scratch, &renamed).is_ok() {
             free.push(renamed);
             return None;
@@ -234,7 +232,8 @@ impl AttemptTable {
         let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
         let is_stale = |entry: &fs::DirEntry| {
             let name = entry.file_name().to_string_lossy().into_owned();
-            name.starts_with(FREE_PREFIX) || name.parse().is_ok_and(|it| !is_running(Fence(it)))
+            name.starts_with(FREE_PREFIX)
+                || name.parse().is_ok_and(|fence| !is_running(Fence(fence)))
         };
         entries.filter(is_stale).map(|entry| entry.path()).collect()
     }
@@ -295,7 +294,7 @@ impl Attempts {
             let inputs = attempt.inputs();
             let paths = inputs
                 .iter()
-                .flat_map(|it| [it.path.as_os_str().as_bytes(), b"\0"]);
+                .flat_map(|input| [input.path.as_os_str().as_bytes(), b"\0"]);
             let text = paths.collect::<Vec<_>>().concat();
             untrusted_files::create(&scratch, MOUNTS_FILE)?.write_all(&text)?;
         }
@@ -432,10 +431,10 @@ impl Workspaces {
         let mut after_dollars = text
             .split('$')
             .skip(1)
-            .map(|it| it.trim_start_matches(['{', '#']));
-        let is_expanded = after_dollars.any(|it| {
-            it.strip_prefix(name)
-                .is_some_and(|it| !it.starts_with(is_name))
+            .map(|rest| rest.trim_start_matches(['{', '#']));
+        let is_expanded = after_dollars.any(|rest| {
+            rest.strip_prefix(name)
+                .is_some_and(|suffix| !suffix.starts_with(is_name))
         });
         if !is_expanded
             || self
@@ -577,7 +576,7 @@ pub(super) fn may_need_inputs(start: &StartTrial) -> bool {
 fn may_hold_data(start: &StartTrial, value: &Value) -> bool {
     let has_plugin = start.task.environment.executor.is_some();
     value.raw_json().starts_with(['{', '['])
-        && (data::references_in(value).any(|it| it.name().is_some() || has_plugin)
+        && (data::references_in(value).any(|reference| reference.name().is_some() || has_plugin)
             || gets_paths(&start.task) && has_views(value)
             || large_value::has_references(value))
 }

@@ -49,7 +49,7 @@ pub fn parse_pattern(text: &str) -> Result<PathPattern, Error> {
             Code::BadGraph,
             format!("invalid artifact name `{}`", text.escape_debug()),
         )
-        .with_detail(reason)
+        .with_detail(reason.to_string())
     })
 }
 

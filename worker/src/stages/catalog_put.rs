@@ -171,7 +171,7 @@ impl<'a> OutputWriter<'a> {
         ] = &head[..]
             && let Some(name) = mask_path(step.masks, path)
                 .to_str()
-                .filter(|it| is_artifact_path(it))
+                .filter(|name| is_artifact_path(name))
         {
             let FileContent {
                 hash: blob,
@@ -196,7 +196,8 @@ impl<'a> OutputWriter<'a> {
         let base = Path::new(pattern.base());
         let is_empty_dir = || {
             let entries = run_as::impersonate(|| fs::read_dir(step.directory.join(base)));
-            pattern.is_whole_directory() && entries.is_ok_and(|mut it| it.next().is_none())
+            pattern.is_whole_directory()
+                && entries.is_ok_and(|mut entries| entries.next().is_none())
         };
         if head.is_empty() && !is_empty_dir() {
             return Ok(None);

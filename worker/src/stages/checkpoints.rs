@@ -120,7 +120,7 @@ impl Workspaces {
             Some(remote) => remote.checkpoint(key)?,
             None => untrusted_files::read_own(&self.local_pointer(key))
                 .ok()
-                .and_then(|it| Digest::from_hex(&it)),
+                .and_then(|hex| Digest::from_hex(&hex)),
         };
         let Some(root) = root else { return Ok(()) };
         Unpacker::new(self, Existing::ReplaceAll).unpack(&Tree::load_root(self, root)?, directory)
@@ -175,7 +175,7 @@ impl Workspaces {
         let artifacts = outcome
             .outputs
             .iter()
-            .filter_map(|it| Artifact::from_output(&it.key, &it.value));
+            .filter_map(|output| Artifact::from_output(&output.key, &output.value));
         let artifacts: Vec<_> = artifacts.filter(Artifact::is_stored).collect();
         let Some(remote) = &self.remote else {
             return Ok(());
@@ -184,7 +184,7 @@ impl Workspaces {
         let trace = outcome
             .outputs
             .iter()
-            .find_map(|it| Trace::named_by(&it.key, &it.value));
+            .find_map(|output| Trace::named_by(&output.key, &output.value));
         let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
         let mut trees = Vec::from_iter(trace.and_then(|trace| trace.written_files));
         if !artifacts.is_empty() {
@@ -339,7 +339,8 @@ fn fingerprint(patterns: &[String], directory: &Path) -> Result<String, Error> {
     for Match { path, found } in matches(patterns, directory)? {
         // The file may have been deleted in the meantime.
         let metadata = run_as::impersonate(|| fs::metadata(directory.join(&path))).ok();
-        let stamp = metadata.map(|it| (it.len(), it.mtime(), it.mtime_nsec()));
+        let stamp =
+            metadata.map(|metadata| (metadata.len(), metadata.mtime(), metadata.mtime_nsec()));
         state.extend(format!("{path:?} {found:?} {stamp:?}\n").bytes());
     }
     Ok(if state.is_empty() {

@@ -289,10 +289,13 @@ impl Session<'_> {
         } = self;
         let covers = |declared: &String| {
             declared == text
-                || is_literal(text) && PathPattern::new(declared).is_ok_and(|it| it.matches(text))
+                || is_literal(text)
+                    && PathPattern::new(declared).is_ok_and(|pattern| pattern.matches(text))
         };
-        let is_declared = attempt.start.task.catalog.get.iter().any(covers);
-        let Some(pattern) = PathPattern::new(text).ok().filter(|_| !is_declared) else {
+        if attempt.start.task.catalog.get.iter().any(covers) {
+            return Ok(());
+        }
+        let Ok(pattern) = PathPattern::new(text) else {
             return Ok(());
         };
 
@@ -309,7 +312,7 @@ impl Session<'_> {
         for entry in tree.entries() {
             let content = entry.content().or_else(|| tree.resolve_file(&entry.path));
             // The step may still find a file that was not stored in its directory.
-            let Some(content) = content.filter(|it| it.is_available()) else {
+            let Some(content) = content.filter(|content| content.is_available()) else {
                 continue;
             };
             let file = self.retry(|| reader.open(content))?;

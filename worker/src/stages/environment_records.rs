@@ -117,7 +117,10 @@ impl Attempts {
 
         let key = (start.name.run, source);
         let mut recordings = lock(&workspaces.recordings.shared);
-        if let Some(shared) = recordings.get(&key).filter(|it| it.can_be_shared()) {
+        if let Some(shared) = recordings
+            .get(&key)
+            .filter(|recording| recording.can_be_shared())
+        {
             attempt.environment.get_or_init(|| shared.clone());
             return;
         }

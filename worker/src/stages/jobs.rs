@@ -93,7 +93,9 @@ pub(super) fn serve(
         // Sending fails only after the end of the worker.
         let _ = results.send(result);
         wake();
-        if let Some(code) = code.filter(|_| job_queue.is_empty()) {
+        if let Some(code) = code
+            && job_queue.is_empty()
+        {
             workspaces.prepare_ahead(code);
         }
     }
@@ -119,68 +121,87 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
             None
         }
         Job::Prepare(start, Err(error)) => Some(JobResult::Prepared(start, Err(error), None)),
-        Job::Prepare(start, Ok(lock)) => {
-            let prepared = match workspaces.prepare_or_replay(&start) {
-                ControlFlow::Break(outcome) => return Some(JobResult::CacheHit(outcome, None)),
-                ControlFlow::Continue(prepared) => prepared,
-            };
-            if let Ok(workspace) = &prepared
-                && let project = workspace.as_ref().map_or(&workspaces.root, |it| &it.path)
-                && let Some(outcome) = workspaces.cached_outcome(&start, project)
-            {
-                return Some(JobResult::CacheHit(outcome, prepared.ok().flatten()));
-            }
-
-            let prepared = prepared.and_then(|mut workspace| {
-                let ready = workspaces.prepare_inputs(&start).and_then(|()| {
-                    workspace
-                        .iter_mut()
-                        .try_for_each(|it| workspaces.move_to_resident(&start, it))
-                });
-                ready
-                    .inspect_err(|_| workspace.iter().for_each(|it| workspaces.remove(&it.path)))?;
-                Ok(workspace)
-            });
-            Some(JobResult::Prepared(start, prepared, lock))
-        }
+        Job::Prepare(start, Ok(lock)) => Some(prepare(workspaces, start, lock)),
         Job::Publish {
             outcome,
-            mut ended,
+            ended,
             is_awaited,
             lock,
-        } => {
-            let recording = workspaces.observe(&outcome, &ended);
-            let has_succeeded = outcome.status == TrialStatus::Succeeded;
-            if let Err(error) = workspaces.store_checkpoint(outcome.fence, has_succeeded) {
-                warn!(
-                    "cannot save the checkpoint of lease {}: {error}",
-                    outcome.fence
-                );
-            }
-
-            let mut outcome = workspaces.publish(outcome, &ended, &is_awaited);
-            if let Some(recording) = recording {
-                workspaces.record(recording, &mut outcome, &ended, &is_awaited);
-            }
-            let run = ended
-                .workspace
-                .as_ref()
-                .and_then(|workspace| workspace.run.as_ref());
-            if let Some(run) = run.filter(|_| !has_succeeded)
-                && let Err(error) = workspaces.register_failed_files(run, &outcome)
-            {
-                warn!(
-                    "cannot register the files of lease {} for removal with {run}: {error}",
-                    outcome.fence
-                );
-            }
-
-            drop(lock);
-            let is_reusable = has_succeeded && crate::executor::for_task(&ended.task).is_direct();
-            for workspace in ended.workspace.iter_mut() {
-                workspace.is_reusable &= is_reusable;
-            }
-            Some(JobResult::Published(outcome, ended))
-        }
+        } => Some(publish(workspaces, outcome, ended, &is_awaited, lock)),
     }
+}
+
+fn prepare(workspaces: &Workspaces, start: StartTrial, lock: Option<PathLock>) -> JobResult {
+    let mut workspace = match workspaces.prepare_or_replay(&start) {
+        ControlFlow::Break(outcome) => return JobResult::CacheHit(outcome, None),
+        ControlFlow::Continue(Err(error)) => return JobResult::Prepared(start, Err(error), lock),
+        ControlFlow::Continue(Ok(workspace)) => workspace,
+    };
+
+    let project = match &workspace {
+        Some(workspace) => &workspace.path,
+        None => &workspaces.root,
+    };
+    if let Some(outcome) = workspaces.cached_outcome(&start, project) {
+        return JobResult::CacheHit(outcome, workspace);
+    }
+
+    if let Err(error) = provide_inputs(workspaces, &start, workspace.as_mut()) {
+        if let Some(workspace) = &workspace {
+            workspaces.remove(&workspace.path);
+        }
+        return JobResult::Prepared(start, Err(error), lock);
+    }
+    JobResult::Prepared(start, Ok(workspace), lock)
+}
+
+fn provide_inputs(
+    workspaces: &Workspaces,
+    start: &StartTrial,
+    workspace: Option<&mut PreparedWorkspace>,
+) -> Result<(), Error> {
+    workspaces.prepare_inputs(start)?;
+    if let Some(workspace) = workspace {
+        workspaces.move_to_resident(start, workspace)?;
+    }
+    Ok(())
+}
+
+fn publish(
+    workspaces: &Workspaces,
+    outcome: Outcome,
+    mut ended: EndedTrial,
+    is_awaited: &AtomicBool,
+    lock: Option<PathLock>,
+) -> JobResult {
+    let recording = workspaces.observe(&outcome, &ended);
+    let has_succeeded = outcome.status == TrialStatus::Succeeded;
+    if let Err(error) = workspaces.store_checkpoint(outcome.fence, has_succeeded) {
+        warn!(
+            "cannot save the checkpoint of lease {}: {error}",
+            outcome.fence
+        );
+    }
+
+    let mut outcome = workspaces.publish(outcome, &ended, is_awaited);
+    if let Some(recording) = recording {
+        workspaces.record(recording, &mut outcome, &ended, is_awaited);
+    }
+    if !has_succeeded
+        && let Some(workspace) = &ended.workspace
+        && let Some(run) = &workspace.run
+        && let Err(error) = workspaces.register_failed_files(run, &outcome)
+    {
+        warn!(
+            "cannot register the files of lease {} for removal with {run}: {error}",
+            outcome.fence
+        );
+    }
+
+    drop(lock);
+    let is_reusable = has_succeeded && crate::executor::for_task(&ended.task).is_direct();
+    if let Some(workspace) = &mut ended.workspace {
+        workspace.is_reusable &= is_reusable;
+    }
+    JobResult::Published(outcome, ended)
 }

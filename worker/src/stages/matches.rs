@@ -76,7 +76,11 @@ impl<'a> Matches<'a> {
         };
 
         let allowed = [inputs, &[root.to_owned()]].concat();
-        let may_follow = move |target: &Path| allowed.iter().any(|it| target.starts_with(it));
+        let may_follow = move |target: &Path| {
+            allowed
+                .iter()
+                .any(|directory| target.starts_with(directory))
+        };
         if !may_follow(&start) {
             return Err(escapes_directory(base));
         }
@@ -130,8 +134,9 @@ impl<'a> Matches<'a> {
 
             let is_inner_file = || {
                 let target = self.root.join(&path).canonicalize();
-                target.is_ok_and(|it| {
-                    it.starts_with(&self.root) && fs::metadata(it).is_ok_and(|it| it.is_file())
+                target.is_ok_and(|target| {
+                    target.starts_with(&self.root)
+                        && fs::metadata(target).is_ok_and(|metadata| metadata.is_file())
                 })
             };
 

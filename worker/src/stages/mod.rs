@@ -451,7 +451,9 @@ impl Stages {
         let jobs = self.jobs.clone();
         // The threads end only after this sender.
         let enqueue = move |start, lock| drop(jobs.send(Job::Prepare(start, lock)));
-        if let Some(locks) = self.locks.as_mut().filter(|_| PathLocks::is_needed(&start)) {
+        if let Some(locks) = &mut self.locks
+            && PathLocks::is_needed(&start)
+        {
             return locks.acquire(
                 start,
                 Box::new(move |start, lock| enqueue(start, lock.map(Some))),
@@ -503,7 +505,7 @@ impl Stages {
 
     /// Abandons a trial that is being prepared, and returns the input for the agent.
     pub fn cancel_preparation(&mut self, fence: Fence) -> Option<AgentInput> {
-        for locks in self.locks.iter() {
+        if let Some(locks) = &self.locks {
             locks.withdraw(fence);
         }
         let was_preparing = self.preparing.remove(&fence);
@@ -515,7 +517,7 @@ impl Stages {
 
     /// A thread may still be working in the directory of an abandoned trial.
     fn abandon_resident(&self, fence: Fence) {
-        for files in self.workspaces.resident_with_directory(fence).iter() {
+        if let Some(files) = self.workspaces.resident_with_directory(fence) {
             files.abandon();
         }
     }
@@ -561,7 +563,9 @@ impl Stages {
                     self.workspaces.attempts.release(start.fence);
                 }
                 JobResult::CacheHit(outcome, unused) => {
-                    if let Some(mut workspace) = unused.map(|it| self.workspace(it, None)) {
+                    if let Some(mut workspace) =
+                        unused.map(|prepared| self.workspace(prepared, None))
+                    {
                         workspace.is_reusable = true;
                     }
                     if self.preparing.remove(&outcome.fence) {
@@ -611,8 +615,11 @@ impl Drop for Workspace {
         if self.path.as_os_str().is_empty() {
             return;
         }
+        if !self.is_reusable {
+            self.copy = None;
+        }
+        let copy = self.copy.take();
         // After the end of the worker, the next one removes it.
-        let copy = self.copy.take().filter(|_| self.is_reusable);
         let _ = self
             .jobs
             .send(Job::Remove(std::mem::take(&mut self.path), copy));

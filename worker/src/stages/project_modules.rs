@@ -128,7 +128,7 @@ impl ProjectModules {
     pub fn end(&self, fence: Fence, outputs: &[OutputValue]) {
         let trace = outputs
             .iter()
-            .find_map(|it| Trace::named_by(&it.key, &it.value));
+            .find_map(|output| Trace::named_by(&output.key, &output.value));
         lock(&self.writers).end(fence, trace, now());
     }
 
@@ -149,7 +149,8 @@ impl ProjectModules {
 
 impl Workspaces {
     pub(super) fn modules_of(&self, start: &StartTrial) -> Option<&ProjectModules> {
-        self.modules.get().filter(|_| self.is_in_place(start))
+        let modules = self.modules.get()?;
+        self.is_in_place(start).then_some(modules)
     }
 
     /// The state of the module at `path` in the snapshot, if the file has changed since and a step
@@ -183,8 +184,10 @@ impl Workspaces {
         let Some((modules, relative)) = self.in_snapshot_project(path) else {
             return Ok(ModuleSource::Disk);
         };
-        let applies = self.is_in_place(start) && imports_from_snapshot(&start.task);
-        let Some(times) = modules.change_times(relative).filter(|_| applies) else {
+        if !self.is_in_place(start) || !imports_from_snapshot(&start.task) {
+            return Ok(ModuleSource::Disk);
+        }
+        let Some(times) = modules.change_times(relative) else {
             return Ok(ModuleSource::Disk);
         };
 
@@ -192,7 +195,7 @@ impl Workspaces {
             .snapshot_tree(modules)?
             .get(relative)
             .and_then(Entry::content);
-        let Some(content) = content.filter(|it| it.is_available()) else {
+        let Some(content) = content.filter(|content| content.is_available()) else {
             return Ok(ModuleSource::Disk);
         };
 

@@ -1,6 +1,6 @@
 //! Steps of a reproduction that return their recorded result instead of running (decision 0065).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -56,7 +56,7 @@ impl Workspaces {
         let workspace = prepared
             .as_ref()
             .ok()
-            .and_then(|it| Some(&*it.as_ref()?.path));
+            .and_then(|workspace| Some(&*workspace.as_ref()?.path));
         let replayed = match &prepared {
             Ok(_) => self.replay(start, replay, Ok(workspace.unwrap_or(&self.root))),
             // For example, a changed step no longer stores a file that this one gets.
@@ -71,7 +71,7 @@ impl Workspaces {
         let Some(replayed) = replayed.transpose() else {
             return ControlFlow::Continue(prepared);
         };
-        for path in workspace.iter() {
+        if let Some(path) = workspace {
             self.remove(path);
         }
 
@@ -129,21 +129,9 @@ impl Workspaces {
         let trace = step
             .outputs
             .iter()
-            .find_map(|it| Trace::named_by(&it.key, &it.value));
+            .find_map(|output| Trace::named_by(&output.key, &output.value));
         let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
-        let mut changes = changed_values(start, &recording.results, step, trace.as_ref());
-        if step.is_redefined {
-            changes.insert(0, "its definition changed".to_owned());
-        }
-
-        match (project, &trace) {
-            (Ok(project), Some(trace)) => {
-                changes.extend(self.changed_files(&recording, trace, project)?);
-            }
-            (Ok(_), None) => {}
-            (Err(error), _) => changes.push(error.message.clone()),
-        }
-
+        let mut changes = self.changes(start, &recording, step, trace.as_ref(), project)?;
         let is_unaffected = changes.is_empty() && trace.as_ref().is_some_and(Trace::is_complete);
         if mode == ReplayMode::IfUnaffected && !is_unaffected {
             return Ok(None);
@@ -164,24 +152,46 @@ impl Workspaces {
         Ok(Some(succeeded(step.outputs.clone(), status)))
     }
 
+    /// Describes why the step might have another result if it ran.
+    fn changes(
+        &self,
+        start: &StartTrial,
+        recording: &Recording,
+        step: &RecordedStep,
+        trace: Option<&Trace>,
+        project: Result<&Path, &Error>,
+    ) -> Result<Vec<String>, Error> {
+        let mut changes = Vec::new();
+        if step.is_redefined {
+            changes.push("its definition changed".to_owned());
+        }
+
+        let values = ValueComparison::new(start, &recording.results, step, trace);
+        changes.extend(values.changed());
+        changes.extend(values.removed());
+
+        match (project, trace) {
+            (Ok(project), Some(trace)) => {
+                changes.extend(self.changed_files(recording, trace, project)?);
+            }
+            (Ok(_), None) => {}
+            (Err(error), _) => changes.push(error.message.clone()),
+        }
+        Ok(changes)
+    }
+
     fn recording(&self, blob: Digest) -> Result<Arc<Recording>, Error> {
         let mut latest = lock(&self.replays.0);
         if let Some((_, recording)) = latest.as_ref().filter(|(known, _)| *known == blob) {
             return Ok(recording.clone());
         }
-        let results = RecordedResults::load(self, blob)?;
-        let (hashes, shared) = Default::default();
-        Ok(latest
-            .insert((
-                blob,
-                Arc::new(Recording {
-                    results,
-                    hashes,
-                    shared,
-                }),
-            ))
-            .1
-            .clone())
+        let recording = Arc::new(Recording {
+            results: RecordedResults::load(self, blob)?,
+            hashes: FileHashes::default(),
+            shared: Mutex::default(),
+        });
+        *latest = Some((blob, recording.clone()));
+        Ok(recording)
     }
 
     /// Credentials do not count: like variables, they belong to the caller.
@@ -196,9 +206,9 @@ impl Workspaces {
             hashes: &recording.hashes,
         };
         let compare = |inputs: &[Input]| {
-            let inputs = inputs
-                .iter()
-                .filter(|it| !matches!(it.observed, Observation::State(FileState::Credential(_))));
+            let inputs = inputs.iter().filter(|input| {
+                !matches!(input.observed, Observation::State(FileState::Credential(_)))
+            });
             // The paths come from a submitter, and may name files that only this process can read.
             run_as::impersonate(|| Comparison::with_code(inputs, &trace.code, &view, None))
         };
@@ -241,7 +251,7 @@ impl Workspaces {
                 FileState::Absent | FileState::Directory | FileState::Link(_) => true,
                 _ => stored
                     .get(write.path.as_path())
-                    .and_then(|it| it.content())
+                    .and_then(|entry| entry.content())
                     .is_some_and(|content| {
                         content.is_available() && write.state.hash() == Some(content.hash)
                     }),
@@ -269,7 +279,7 @@ impl Workspaces {
         let artifacts = step
             .outputs
             .iter()
-            .filter_map(|it| Artifact::from_output(&it.key, &it.value));
+            .filter_map(|output| Artifact::from_output(&output.key, &output.value));
         let entries = tree::overlay(self, &artifacts.collect::<Vec<_>>(), Path::new(""))?;
         let _charge = entries.charge();
         let (stored, lost): (Vec<_>, Vec<_>) = entries
@@ -289,7 +299,9 @@ impl Workspaces {
             .working_dir
             .as_deref()
             .unwrap_or_default();
-        let nearest = directory.ancestors().find_map(|it| it.canonicalize().ok());
+        let nearest = directory
+            .ancestors()
+            .find_map(|ancestor| ancestor.canonicalize().ok());
         let resolved = nearest.zip(self.root.canonicalize().ok());
         if !tree::stays_inside(Path::new(""), Path::new(inside))
             || !resolved.is_some_and(|(nearest, root)| nearest.starts_with(root))
@@ -302,92 +314,129 @@ impl Workspaces {
     }
 }
 
-/// Describes the parameters and artifacts that the step did not have in the original.
-fn changed_values(
-    start: &StartTrial,
-    results: &RecordedResults,
-    step: &RecordedStep,
-    trace: Option<&Trace>,
-) -> Vec<String> {
-    let task = &start.task;
-    let maps = &start.name.maps;
-    let is_known =
-        |key: &str, value: &Value| results.known_values.contains(&fingerprint(key, value));
-    let key = trace.map(|trace| &trace.key.parts);
-    let is_function = matches!(task.function, Function::Process(TaskCommand::Python(_)));
+/// Compares the parameters and artifacts of a step with those that it had in the original.
+struct ValueComparison<'a> {
+    start: &'a StartTrial,
+    results: &'a RecordedResults,
+    step: &'a RecordedStep,
+    /// The recorded key, if it names all parameters that the step uses.
+    arguments: Option<&'a BTreeMap<KeyPart, Digest>>,
+    fetches_artifacts: bool,
+}
 
-    // The key of a cached function names the parameters that it takes or asks for.
-    let arguments = key.filter(|key| {
-        is_function && task.cache.is_some() && !key.contains_key(&KeyPart::ValueNames)
-    });
-    let is_used =
-        |name: &str| arguments.is_none_or(|key| key.contains_key(&KeyPart::Value(name.to_owned())));
-    let fetches_artifacts =
-        key.is_some_and(|key| key.keys().any(|part| matches!(part, KeyPart::Artifacts(_))));
-    let has_same_lists = || {
-        let lists = parameters::map_scope(&start.scope, maps).map(|it| parameters::lists(it, maps));
-        lists
-            .iter()
-            .flatten()
-            .all(|(name, list)| is_known(name, list))
-    };
+impl<'a> ValueComparison<'a> {
+    fn new(
+        start: &'a StartTrial,
+        results: &'a RecordedResults,
+        step: &'a RecordedStep,
+        trace: Option<&'a Trace>,
+    ) -> Self {
+        let task = &start.task;
+        let key = trace.map(|trace| &trace.key.parts);
+        let is_function = matches!(task.function, Function::Process(TaskCommand::Python(_)));
 
-    let mut given = parameters::Parameters::new();
-    parameters::for_each_given(start, &mut |key, value| {
-        _ = given.insert(key.clone(), value.clone())
-    });
-    let mut changes = Vec::new();
-    for (key, value) in &given {
-        let recorded = step
-            .inputs
-            .get(key)
-            .map(|it| *it == fingerprint(key, value));
-        if let Some(artifact) = Artifact::from_output(key, value) {
-            if !recorded.unwrap_or_else(|| !fetches_artifacts || is_known(key, value)) {
-                changes.push(format!("artifact {} changed", artifact_name(&artifact)));
-            }
-            continue;
-        }
-
-        let is_same = if maps.iter().any(|names| names.items.contains(key)) {
-            let is_label = |label: &Arc<str>| **label == *value.unquoted();
-            step.items.iter().any(is_label) || has_same_lists()
-        } else {
-            !is_used(key)
-                || step.index_names.iter().any(|name| **name == **key)
-                || recorded.unwrap_or_else(|| is_known(key, value))
-        };
-
-        if !is_same {
-            changes.push(format!("parameter {key} changed"));
+        // The key of a cached function names the parameters that it takes or asks for.
+        let arguments = key.filter(|key| {
+            is_function && task.cache.is_some() && !key.contains_key(&KeyPart::ValueNames)
+        });
+        let fetches_artifacts =
+            key.is_some_and(|key| key.keys().any(|part| matches!(part, KeyPart::Artifacts(_))));
+        ValueComparison {
+            start,
+            results,
+            step,
+            arguments,
+            fetches_artifacts,
         }
     }
 
-    let initial = results
-        .parameters
-        .keys()
-        .filter(|_| task.arguments.is_none());
+    /// Describes the values that the step did not have in the original.
+    fn changed(&self) -> Vec<String> {
+        let mut given = parameters::Parameters::new();
+        parameters::for_each_given(self.start, &mut |key, value| {
+            given.insert(key.clone(), value.clone());
+        });
 
-    // Placeholders are recorded for a step with `with`, but are not in its scope.
-    let recorded = step
-        .inputs
-        .keys()
-        .filter(|it| task.arguments.is_none() || OutputKind::File.matches(it));
-    let removed: BTreeSet<_> = initial
-        .chain(recorded)
-        .filter(|it| start.scope.get(it).is_none())
-        .collect();
-    for key in removed {
-        match OutputKind::File.name_in(key) {
-            Some(name) => {
+        let mut changes = Vec::new();
+        for (key, value) in &given {
+            if let Some(artifact) = Artifact::from_output(key, value) {
+                if !self.is_same_artifact(key, value) {
+                    changes.push(format!("artifact {} changed", artifact_name(&artifact)));
+                }
+            } else if !self.is_same_parameter(key, value) {
+                changes.push(format!("parameter {key} changed"));
+            }
+        }
+        changes
+    }
+
+    /// Describes the values that the step had only in the original.
+    fn removed(&self) -> Vec<String> {
+        let mut keys: BTreeSet<&Arc<str>> = self.step.inputs.keys().collect();
+        if self.start.task.arguments.is_some() {
+            // Placeholders are recorded for a step with `with`, but are not in its scope.
+            keys.retain(|key| OutputKind::File.matches(key));
+        } else {
+            keys.extend(self.results.parameters.keys());
+        }
+        keys.retain(|key| self.start.scope.get(key).is_none());
+
+        let mut changes = Vec::new();
+        for key in keys {
+            if let Some(name) = OutputKind::File.name_in(key) {
                 let name = name
                     .split_once("//")
                     .map_or(name, |(directory, _)| directory);
                 changes.push(format!("artifact {name} changed"));
+            } else if self.is_used(key) {
+                changes.push(format!("parameter {key} was removed"));
             }
-            None if is_used(key) => changes.push(format!("parameter {key} was removed")),
-            None => {}
         }
+        changes
     }
-    changes
+
+    fn is_same_artifact(&self, key: &str, value: &Value) -> bool {
+        self.matches_recorded(key, value)
+            .unwrap_or_else(|| !self.fetches_artifacts || self.is_known(key, value))
+    }
+
+    fn is_same_parameter(&self, key: &Arc<str>, value: &Value) -> bool {
+        let maps = &self.start.name.maps;
+        if maps.iter().any(|names| names.items.contains(key)) {
+            let is_label = |label: &Arc<str>| **label == *value.unquoted();
+            return self.step.items.iter().any(is_label) || self.has_same_lists();
+        }
+
+        !self.is_used(key)
+            || self.step.index_names.iter().any(|name| **name == **key)
+            || self
+                .matches_recorded(key, value)
+                .unwrap_or_else(|| self.is_known(key, value))
+    }
+
+    fn has_same_lists(&self) -> bool {
+        let maps = &self.start.name.maps;
+        let Some(scope) = parameters::map_scope(&self.start.scope, maps) else {
+            return true;
+        };
+        parameters::lists(scope, maps)
+            .iter()
+            .all(|(name, list)| self.is_known(name, list))
+    }
+
+    /// None if the record of the step omits this value.
+    fn matches_recorded(&self, key: &str, value: &Value) -> Option<bool> {
+        let recorded = self.step.inputs.get(key)?;
+        Some(*recorded == fingerprint(key, value))
+    }
+
+    /// Whether any step of the original had this value.
+    fn is_known(&self, key: &str, value: &Value) -> bool {
+        self.results.known_values.contains(&fingerprint(key, value))
+    }
+
+    fn is_used(&self, name: &str) -> bool {
+        self.arguments
+            .is_none_or(|key| key.contains_key(&KeyPart::Value(name.to_owned())))
+    }
 }

@@ -79,9 +79,11 @@ impl ResidentFiles {
         let is_ready = patterns.is_empty()
             && patterns_of(task).is_empty()
             && task.replay.is_none()
-            && python
-                .as_ref()
-                .is_ok_and(|it| it.as_ref().is_none_or(|it| it.is_built));
+            && python.as_ref().is_ok_and(|resolved| {
+                resolved
+                    .as_ref()
+                    .is_none_or(|environment| environment.is_built)
+            });
         is_ready.then(|| python.clone())
     }
 }
@@ -133,9 +135,11 @@ impl Stages {
     /// The workspace of a trial that can start in the directory of its resident process as it is.
     pub fn ready_workspace(&self, start: &StartTrial) -> Option<Workspace> {
         let files = self.workspaces.resident_with_directory(start.fence)?;
-        let python = files
-            .ready_for(&start.task)
-            .filter(|_| !self.needs_inputs(start))?;
+        let python = files.ready_for(&start.task)?;
+        if self.needs_inputs(start) {
+            return None;
+        }
+
         let prepared = PreparedWorkspace {
             path: PathBuf::new(),
             copy: None,
@@ -186,17 +190,20 @@ impl Workspaces {
         let Some(files) = self.resident_with_directory(start.fence) else {
             return Ok(());
         };
-        let (Some(directory), task) = (&files.directory, &*start.task) else {
+        let Some(directory) = &files.directory else {
             return Ok(());
         };
 
-        let (previous, patterns) = (lock(&files.contents).take(), patterns_of(task));
+        let task = &*start.task;
+        let previous = lock(&files.contents).take();
+        let patterns = patterns_of(task);
         let snapshot = match previous {
             None => fs::rename(&workspace.path, directory)
                 .map(|()| workspace.copy.take().map(|copy| copy.snapshot))
                 .map_err(|error| Error::storage("move", &workspace.path, &error)),
             Some(previous) => {
-                let [from, to] = [&workspace.path, directory].map(|it| task_directory(task, it));
+                let [from, to] =
+                    [&workspace.path, directory].map(|root| task_directory(task, root));
                 let patterns = previous.patterns.union(&patterns);
                 let patterns: Vec<_> = patterns.flat_map(|text| PathPattern::new(text)).collect();
                 // An earlier trial is at fault, so this one is tried again in a new directory.

@@ -35,7 +35,7 @@ use crate::{executor, run_as};
 pub fn returns_data(task: &Task) -> bool {
     task.returns
         .iter()
-        .any(|it| it.kind == ReturnKind::Object || it.declared_type.is_data())
+        .any(|returned| returned.kind == ReturnKind::Object || returned.declared_type.is_data())
 }
 
 /// Whether an output may name something for the store.
@@ -54,7 +54,8 @@ pub fn restore_references(
     // A function that keeps its values returns a `File` for this, and text stays text.
     let is_exact = matches!(
         &task.function,
-        Function::Process(TaskCommand::Python(it)) if it.conversion != ValueConversion::All
+        Function::Process(TaskCommand::Python(function))
+            if function.conversion != ValueConversion::All
     );
     if inputs.is_empty() || is_exact {
         return;
@@ -85,10 +86,10 @@ fn declared_kind(task: &Task, kinds: &ParameterKinds, name: &str) -> ParameterKi
     let returned = task
         .returns
         .iter()
-        .find(|it| it.name == name)
-        .map(|it| it.declared_type);
+        .find(|returned| returned.name == name)
+        .map(|returned| returned.declared_type);
     returned
-        .filter(|it| *it != ParameterKind::Any)
+        .filter(|kind| *kind != ParameterKind::Any)
         .unwrap_or_else(|| kinds.kind(name))
 }
 
@@ -260,36 +261,52 @@ impl Returner<'_> {
 
         // The names of these directories differ from attempt to attempt.
         let is_root = given == self.scratch || given == self.step.directory;
-        let name = path
-            .file_name()
-            .filter(|_| !is_root)
-            .map_or(Path::new(parameter), Path::new);
+        let name = match path.file_name() {
+            Some(name) if !is_root => Path::new(name),
+            _ => Path::new(parameter),
+        };
         let name = mask_path(self.step.masks, name);
+
+        let step = PutSource {
+            disposable: self.disposable_dir(&location),
+            ..self.step
+        };
+        if is_dir {
+            return self.store_dir(writer, name, &location, step);
+        }
+        let content = match self.content_in_input(&given) {
+            Some(content) => content,
+            None => writer.put_file(&location, &step, false)?,
+        };
+        Ok(DataRef::File { name, content })
+    }
+
+    /// The directory whose files may be moved into the store when `location` is stored.
+    fn disposable_dir(&self, location: &Path) -> Option<&Path> {
         let is_in_scratch = !self.scratch.is_symlink()
             && self
                 .scratch
                 .canonicalize()
-                .is_ok_and(|it| location.starts_with(it));
-        let disposable = if is_in_scratch {
+                .is_ok_and(|scratch| location.starts_with(scratch));
+        if is_in_scratch {
             Some(self.scratch)
         } else {
             self.step.disposable
-        };
-
-        let step = PutSource {
-            disposable,
-            ..self.step
-        };
-        if !is_dir {
-            let stored = self.content_in_input(&given);
-            let content = stored.map_or_else(|| writer.put_file(&location, &step, false), Ok)?;
-            return Ok(DataRef::File { name, content });
         }
+    }
 
-        let mut walk = Walk::new(&location);
+    fn store_dir(
+        &self,
+        writer: &mut OutputWriter<'_>,
+        name: PathBuf,
+        location: &Path,
+        step: PutSource<'_>,
+    ) -> Result<DataRef, Error> {
+        let mut walk = Walk::new(location);
         let allowed = self.allowed.to_vec();
         walk.excluded = &[".dagmar"];
-        walk.may_follow = Box::new(move |target| allowed.iter().any(|it| target.starts_with(it)));
+        walk.may_follow =
+            Box::new(move |target| allowed.iter().any(|root| target.starts_with(root)));
         let base = Path::new(location.file_name().unwrap_or_default());
         let matches = std::iter::from_fn(|| run_as::impersonate(|| walk.next()))
             .filter(|found| !matches!(found, Ok((_, Found::Unsupported(Unsupported::Special)))))
@@ -300,7 +317,7 @@ impl Returner<'_> {
                 })
             });
         let step = PutSource {
-            directory: location.parent().unwrap_or(&location),
+            directory: location.parent().unwrap_or(location),
             ..step
         };
         Ok(DataRef::Dir {
@@ -337,7 +354,7 @@ impl Returner<'_> {
         let is_below = |root: &PathBuf| {
             location
                 .strip_prefix(root)
-                .is_ok_and(|it| !it.starts_with(".dagmar"))
+                .is_ok_and(|relative| !relative.starts_with(".dagmar"))
         };
 
         let is_object = path.starts_with(self.scratch.join(OBJECTS_SUBDIR));

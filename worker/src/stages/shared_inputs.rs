@@ -144,9 +144,9 @@ impl SharedInputs {
     pub fn adopt(&self, reference: &DataRef) -> Option<InputGuard> {
         let input = self.index().inputs.get(&key_of(reference))?.clone();
         let generation = lock(&input.state).generation;
-        let (reference, path) = (reference.clone(), self.path_of(reference)?);
+        let path = self.path_of(reference)?;
         Some(InputGuard {
-            reference,
+            reference: reference.clone(),
             path,
             input,
             generation,
@@ -197,13 +197,17 @@ impl SharedInputs {
             let directory = entry.path();
             if key.starts_with('.') {
                 trash.push(directory);
-            } else if let Some(bytes) = key.split_once('-').and_then(|(_, it)| it.parse().ok()) {
+            } else if let Some(bytes) = key.split_once('-').and_then(|(_, size)| size.parse().ok())
+            {
                 let state = State {
                     verified_at: Some(
-                        CheckRecord::read(&directory).map_or((0, 0), |it| it.verified_at),
+                        CheckRecord::read(&directory).map_or((0, 0), |record| record.verified_at),
                     ),
                     is_inherited: true,
-                    last_used: entry.metadata().and_then(|it| it.modified()).ok(),
+                    last_used: entry
+                        .metadata()
+                        .and_then(|metadata| metadata.modified())
+                        .ok(),
                     ..State::default()
                 };
                 index.bytes = index.bytes.saturating_add(bytes);
@@ -284,7 +288,7 @@ impl SharedInputs {
             root.set_modified(SystemTime::now())?;
             root.metadata()
         });
-        read.map(|it| changed_at(&it))
+        read.map(|metadata| changed_at(&metadata))
             .map_err(|error| Error::storage("write to", &self.root, &error))
     }
 
@@ -393,7 +397,11 @@ impl Workspaces {
         let is_large =
             matches!(reference, DataRef::Dir { tree, .. } if tree.files >= WATCHED_FILES_MIN);
         let flags = CreateFlags::CLOEXEC | CreateFlags::NONBLOCK;
-        let mut inotify = is_large.then(|| inotify::init(flags).ok()).flatten();
+        let mut inotify = if is_large {
+            inotify::init(flags).ok()
+        } else {
+            None
+        };
         let has_newer = scan(path, since, &mut inotify);
         let next_scan = Instant::now() + started.elapsed() * SCAN_INTERVAL_FACTOR;
         if has_newer {
@@ -435,7 +443,7 @@ impl Workspaces {
             (Some(Ok((_, Found::EmptyDir))), EntryKind::EmptyDir) => true,
             _ => false,
         };
-        let is_dir = fs::symlink_metadata(path).is_ok_and(|it| it.is_dir());
+        let is_dir = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir());
         Ok(is_dir && tree.entries().iter().all(is_same) && walk.next().is_none())
     }
 
@@ -463,7 +471,7 @@ impl Workspaces {
         !is_in_bucket(content)
             && regular_file::open(path)
                 .and_then(hash)
-                .is_ok_and(|it| it == content.hash)
+                .is_ok_and(|digest| digest == content.hash)
     }
 
     /// Unpacks an input in `staging` and moves it into place. Returns when it was intact.
@@ -564,7 +572,9 @@ impl Workspaces {
         ContentReader::new(self).prefetch(tree.files().map(|(_, content)| content))?;
         let link = |path: &Path, content: &FileContent| -> Option<()> {
             let blob = self.open_blob(content.hash).ok()?;
-            blob.metadata().ok().filter(|it| it.len() == content.size)?;
+            blob.metadata()
+                .ok()
+                .filter(|metadata| metadata.len() == content.size)?;
             files::create_dir_all(path.parent()?).ok()?;
             blob.set_permissions(Permissions::from_mode(0o444)).ok()?;
             fs::hard_link(store.path(content.hash), path).ok()?;
@@ -602,7 +612,9 @@ fn scan(path: &Path, since: FileTime, inotify: &mut Option<OwnedFd>) -> bool {
         if entry.file_type().is_dir() {
             inotify.take_if(|fd| inotify::add_watch(&*fd, entry.path(), events).is_err());
         }
-        has_newer |= !entry.metadata().is_ok_and(|it| changed_at(&it) < since);
+        has_newer |= !entry
+            .metadata()
+            .is_ok_and(|metadata| changed_at(&metadata) < since);
     }
     has_newer
 }

@@ -103,6 +103,9 @@ fn records_in(inputs: &Path) -> Vec<PathBuf> {
         .flatten()
         .map(|entry| entry.path());
     paths
-        .filter(|path| path.extension().is_some_and(|it| it == VERIFIED_EXTENSION))
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == VERIFIED_EXTENSION)
+        })
         .collect()
 }

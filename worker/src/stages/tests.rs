@@ -40,7 +40,8 @@ impl MemoryStore {
 
 impl RemoteStore for MemoryStore {
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
-        let (available, mut writer) = (self.0.lock().unwrap(), store.writer()?);
+        let available = self.0.lock().unwrap();
+        let mut writer = store.writer()?;
         for blob in blobs {
             let found = available
                 .get(blob)
@@ -551,7 +552,7 @@ fn a_directory_is_stored_without_unchanged_project_files() {
         let files = outcome
             .outputs
             .iter()
-            .filter_map(|it| ArtifactFile::from_output(&it.key, &it.value));
+            .filter_map(|output| ArtifactFile::from_output(&output.key, &output.value));
         files.map(|file| file.path.to_string()).collect::<Vec<_>>()
     };
 

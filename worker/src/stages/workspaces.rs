@@ -26,7 +26,7 @@ use dagmar_storage::{
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
-use super::attempts::{AttemptTable, PUT_LINKS_SUBDIR};
+use super::attempts::{Attempt, AttemptTable, PUT_LINKS_SUBDIR};
 use super::cache::{CacheState, OUTCOME_RESERVE_BYTES};
 use super::catalog_put::{OutputWriter, PutSource};
 use super::checkpoints::CHECKPOINT_PREFIX;
@@ -37,7 +37,7 @@ use super::matches::Matches;
 use super::project_copy::ProjectCopy;
 use super::project_modules::ProjectModules;
 use super::returned_data::Returner;
-use super::shared_inputs::SharedInputs;
+use super::shared_inputs::{InputGuard, SharedInputs};
 use super::{
     EndedTrial, RemoteStore, Workspace, catalog_put, large_values, returned_data, select_artifacts,
     task_directory, unstored_files,
@@ -73,6 +73,43 @@ pub struct PreparedWorkspace {
     pub path: PathBuf,
     pub copy: Option<Box<ProjectCopy>>,
     pub python: Box<ResolvedEnvironment>,
+}
+
+/// The places outside of its working directory from which an ended trial may store files.
+struct ExtraSources {
+    scratch: PathBuf,
+    /// The canonical form of `scratch`; None if the step has replaced it with a link.
+    own_scratch: Option<PathBuf>,
+    /// Hard links to the files that the step's code has put.
+    preserved: Option<PathBuf>,
+    inputs: Vec<InputGuard>,
+    /// The canonical paths of `inputs`.
+    input_paths: Vec<PathBuf>,
+}
+
+impl ExtraSources {
+    fn resolve(scratch: PathBuf, inputs: Vec<InputGuard>) -> ExtraSources {
+        // The step may have left a link there, to a directory that its container does not show.
+        let preserved = scratch.join(PUT_LINKS_SUBDIR).canonicalize().ok();
+        let own_scratch = match scratch.canonicalize() {
+            Ok(canonical) if !scratch.is_symlink() => Some(canonical),
+            _ => None,
+        };
+        let preserved =
+            preserved.filter(|path| own_scratch.iter().any(|own| path.starts_with(own)));
+
+        let input_paths = inputs
+            .iter()
+            .flat_map(|input| input.path.canonicalize())
+            .collect();
+        ExtraSources {
+            scratch,
+            own_scratch,
+            preserved,
+            inputs,
+            input_paths,
+        }
+    }
 }
 
 /// The part of the stages that their threads share.
@@ -309,7 +346,8 @@ impl Workspaces {
         // A copy of the project has all of its files, also those that no step has written.
         let exists_locally = |pattern: &PathPattern| {
             !is_in_place
-                && Matches::new(pattern, &directory, false).is_ok_and(|mut it| it.next().is_some())
+                && Matches::new(pattern, &directory, false)
+                    .is_ok_and(|mut matches| matches.next().is_some())
         };
         let unpacker = if is_in_place {
             Unpacker::new(self, Existing::ReplaceFiles)
@@ -377,37 +415,11 @@ impl Workspaces {
             .as_ref()
             .map(|attempt| attempt.inputs())
             .unwrap_or_default();
-        match inputs.iter().try_for_each(|input| self.check_input(input)) {
-            Err(error) if has_succeeded => return Err(error),
-            // This may be why the step failed, also if another step was at fault.
-            Err(error) => {
-                let text = single_line(&error);
-                let text = ended
-                    .masks
-                    .as_ref()
-                    .map_or(text.clone(), |masks| masks.mask_str(&text));
-                outcome.last_lines = format!("{}\n{text}", outcome.last_lines.trim_end())
-                    .trim_start()
-                    .into();
-            }
-            Ok(()) => {}
-        }
+        self.check_used_inputs(&inputs, ended, &mut outcome)?;
 
-        let scratch = self.attempts.scratch_dir(outcome.fence);
-        // The step may have left a link there, to a directory that its container does not show.
-        let preserved = scratch.join(PUT_LINKS_SUBDIR).canonicalize().ok();
-        let own_scratch = scratch
-            .canonicalize()
-            .ok()
-            .filter(|_| !scratch.is_symlink());
-        let preserved = preserved.filter(|it| own_scratch.iter().any(|own| it.starts_with(own)));
-        let input_paths: Vec<_> = inputs
-            .iter()
-            .flat_map(|it| it.path.canonicalize())
-            .collect();
+        let sources = ExtraSources::resolve(self.attempts.scratch_dir(outcome.fence), inputs);
         let workspace = ended.workspace.as_ref();
         let snapshot = workspace.and_then(Workspace::snapshot);
-
         // A resident process still uses the files in its directory, and not all are the step's.
         let private = workspace.filter(|workspace| workspace.resident.is_none());
         let step = PutSource {
@@ -415,82 +427,28 @@ impl Workspaces {
             has_succeeded,
             project: workspace.map(Workspace::path).zip(snapshot.as_deref()),
             disposable: private.map(Workspace::path),
-            preserved: preserved.as_deref(),
-            inputs: &input_paths,
+            preserved: sources.preserved.as_deref(),
+            inputs: &sources.input_paths,
             masks: ended.masks.as_deref(),
         };
+
         let mut writer = OutputWriter::new(self.store()?);
         let artifacts = writer.put(catalog, &step)?;
         if let Some(attempt) = &attempt {
-            let task = &*ended.task;
-            let kinds = &*attempt.start.kinds;
-            returned_data::restore_references(task, kinds, &inputs, &mut outcome.outputs);
-            if returned_data::returns_data(task)
-                || outcome
-                    .outputs
-                    .iter()
-                    .any(|it| returned_data::names_data(it, kinds))
-            {
-                let own = match &ended.workspace {
-                    Some(workspace) => vec![workspace.path()],
-                    None if self.remote.is_some() => vec![&*ended.directory],
-                    None => vec![&*self.root, &*ended.directory],
-                };
-
-                let own = own.into_iter().flat_map(Path::canonicalize);
-                let allowed: Vec<_> = own
-                    .chain(own_scratch.clone())
-                    .chain(input_paths.iter().cloned())
-                    .collect();
-                Returner {
-                    workspaces: self,
-                    fence: outcome.fence,
-                    task,
-                    kinds,
-                    step,
-                    scratch: &scratch,
-                    inputs: &inputs,
-                    allowed: &allowed,
-                    listings: Default::default(),
-                }
-                .store(&mut writer, &mut outcome.outputs)?;
-            }
+            self.store_returned(&mut writer, attempt, ended, step, &sources, &mut outcome)?;
         }
-
         large_values::offload(&mut writer, &mut outcome.outputs)?;
         outcome.outputs.extend(artifacts);
-        let reserved = if ended.task.is_traced() {
-            OUTCOME_RESERVE_BYTES
-        } else {
-            0
-        };
 
-        if outcome.bytes() + reserved > OUTCOME_BYTES_MAX {
-            return Err(Error::new(Code::BadProject, "the step has too many outputs to record")
-                .with_help("putting one directory instead of each file, and combining the values into one JSON object"));
+        if !can_be_recorded(&outcome, &ended.task) {
+            let message = "the step has too many outputs to record";
+            return Err(Error::new(Code::BadProject, message).with_help(
+                "putting one directory instead of each file, and combining the values into one \
+                 JSON object",
+            ));
         }
         if private.is_some() {
-            let checkpointed = if has_succeeded {
-                &[][..]
-            } else {
-                &ended.task.keep
-            };
-
-            let stored = catalog.put.iter().chain(checkpointed);
-            let stored: Vec<_> = stored
-                .filter_map(|text| PathPattern::new(text).ok())
-                .collect();
-            if let Some(mut note) =
-                run_as::impersonate(|| unstored_files::summary(&ended.directory, &stored))
-            {
-                for masks in ended.masks.iter() {
-                    mask_value(masks, &mut note);
-                }
-                outcome.outputs.push(note);
-                if outcome.bytes() + reserved > OUTCOME_BYTES_MAX {
-                    outcome.outputs.pop();
-                }
-            }
+            note_unstored_files(&mut outcome, ended, catalog);
         }
 
         outcome.outputs.sort_by(|a, b| a.key.cmp(&b.key));
@@ -499,11 +457,88 @@ impl Workspaces {
         Ok(outcome)
     }
 
-    /// Uploads blobs to the remote store, if there is one.
-    pub(super) fn upload(&self, blobs: &[Digest], is_awaited: &AtomicBool) -> Result<(), Error> {
-        let Some(remote) = self.remote.as_ref().filter(|_| !blobs.is_empty()) else {
+    /// A modified input fails a step that has succeeded, and is added to the error of any other.
+    fn check_used_inputs(
+        &self,
+        inputs: &[InputGuard],
+        ended: &EndedTrial,
+        outcome: &mut Outcome,
+    ) -> Result<(), Error> {
+        let Err(error) = inputs.iter().try_for_each(|input| self.check_input(input)) else {
             return Ok(());
         };
+        if outcome.status == TrialStatus::Succeeded {
+            return Err(error);
+        }
+
+        // This may be why the step failed, also if another step was at fault.
+        let mut text = single_line(&error);
+        if let Some(masks) = &ended.masks {
+            text = masks.mask_str(&text);
+        }
+        outcome.last_lines = format!("{}\n{text}", outcome.last_lines.trim_end())
+            .trim_start()
+            .into();
+        Ok(())
+    }
+
+    /// Stores the data that the outputs name, and leaves references in its place.
+    fn store_returned(
+        &self,
+        writer: &mut OutputWriter<'_>,
+        attempt: &Attempt,
+        ended: &EndedTrial,
+        step: PutSource<'_>,
+        sources: &ExtraSources,
+        outcome: &mut Outcome,
+    ) -> Result<(), Error> {
+        let task = &*ended.task;
+        let kinds = &*attempt.start.kinds;
+        returned_data::restore_references(task, kinds, &sources.inputs, &mut outcome.outputs);
+        let has_data = returned_data::returns_data(task)
+            || outcome
+                .outputs
+                .iter()
+                .any(|output| returned_data::names_data(output, kinds));
+        if !has_data {
+            return Ok(());
+        }
+
+        let own = match &ended.workspace {
+            Some(workspace) => vec![workspace.path()],
+            None if self.remote.is_some() => vec![&*ended.directory],
+            None => vec![&*self.root, &*ended.directory],
+        };
+        let allowed: Vec<_> = own
+            .into_iter()
+            .flat_map(Path::canonicalize)
+            .chain(sources.own_scratch.clone())
+            .chain(sources.input_paths.iter().cloned())
+            .collect();
+
+        let returner = Returner {
+            workspaces: self,
+            fence: outcome.fence,
+            task,
+            kinds,
+            step,
+            scratch: &sources.scratch,
+            inputs: &sources.inputs,
+            allowed: &allowed,
+            listings: Default::default(),
+        };
+        returner.store(writer, &mut outcome.outputs)
+    }
+
+    /// Uploads blobs to the remote store, if there is one.
+    pub(super) fn upload(&self, blobs: &[Digest], is_awaited: &AtomicBool) -> Result<(), Error> {
+        let Some(remote) = &self.remote else {
+            return Ok(());
+        };
+        if blobs.is_empty() {
+            return Ok(());
+        }
+
         let store = self.store()?;
         loop {
             match remote.send(store, blobs) {
@@ -635,6 +670,43 @@ impl BlobSource for Workspaces {
 
     fn download(&self, downloads: &[Download]) -> Result<(), Error> {
         self.buckets.download(downloads)
+    }
+}
+
+/// Whether an outcome is small enough, with what tracing will add to it.
+fn can_be_recorded(outcome: &Outcome, task: &Task) -> bool {
+    let reserved = if task.is_traced() {
+        OUTCOME_RESERVE_BYTES
+    } else {
+        0
+    };
+    outcome.bytes() + reserved <= OUTCOME_BYTES_MAX
+}
+
+/// Lists the files that are lost with the workspace, if the outcome has room for that.
+fn note_unstored_files(outcome: &mut Outcome, ended: &EndedTrial, catalog: &Catalog) {
+    let checkpointed = if outcome.status == TrialStatus::Succeeded {
+        &[][..]
+    } else {
+        &ended.task.keep
+    };
+    let stored: Vec<_> = catalog
+        .put
+        .iter()
+        .chain(checkpointed)
+        .filter_map(|text| PathPattern::new(text).ok())
+        .collect();
+    let summary = run_as::impersonate(|| unstored_files::summary(&ended.directory, &stored));
+    let Some(mut note) = summary else {
+        return;
+    };
+
+    if let Some(masks) = &ended.masks {
+        mask_value(masks, &mut note);
+    }
+    outcome.outputs.push(note);
+    if !can_be_recorded(outcome, &ended.task) {
+        outcome.outputs.pop();
     }
 }
 

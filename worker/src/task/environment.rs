@@ -108,6 +108,32 @@ struct SharedEnvironment {
     preceding: Option<Arc<PrecedingResults>>,
 }
 
+/// An environment that a new one extends.
+#[derive(Clone, Copy)]
+struct Parent {
+    id: u32,
+    /// The bytes still available for parameter variables.
+    budget: usize,
+}
+
+/// The parameters of a step, divided into those that a known environment has and the rest.
+struct Inheritance {
+    parent: Option<Parent>,
+    values: Parameters,
+    own_values: Parameters,
+}
+
+/// The variables that a new environment needs for the parameters of a step.
+struct ParameterVariables {
+    /// With the budget that `entries` have left.
+    parent: Parent,
+    entries: PackedStrings,
+    /// All parameters, including those of the parent.
+    values: Parameters,
+    /// Whether the environment of the next step can extend the new one.
+    is_extensible: bool,
+}
+
 /// The environment of one trial, for its spawn request.
 pub struct TrialEnvironment {
     pub key: ScopeKey,
@@ -367,47 +393,13 @@ impl Environments {
     ) -> io::Result<SharedEnvironment> {
         let has_own = has_own_variables(&start.task, extra_variables);
         let is_plain = !has_own && map.is_none() && start.preceding_steps.is_none();
-        let extension = if is_plain {
-            self.extend_latest(start)
-        } else {
-            None
-        };
-
-        let map_environment = map.and_then(|key| self.by_key.get(&key));
-        let (base_id, mut values, mut own_values) = match (map_environment, extension) {
-            (Some(map), _) => {
-                let base_id = Some((map.id, map.budget));
-                (
-                    base_id,
-                    map.values.clone(),
-                    parameters::of_item(&start.scope),
-                )
-            }
-            (None, Some((base_id, values, own_values))) => (Some(base_id), values, own_values),
-            (None, None) => (None, BTreeMap::new(), start.scope.flatten()),
-        };
-
-        self.insert_paths(start, &mut own_values);
-        // A variable cannot be removed again, so a step that sees another value of a parameter does
-        // not extend the environment with the first one.
-        let base_id = base_id.filter(|_| !own_values.keys().any(|name| values.contains_key(name)));
-        let mut entries = PackedStrings::new();
-        let from_scratch = (BASE_ID, ENVIRONMENT_BYTES_MAX);
-        let mut is_extended = base_id.is_some();
-        let (mut base_id, mut budget) = base_id.unwrap_or(from_scratch);
-        if is_extended {
-            // Which variables are dropped must not depend on earlier steps, except for items.
-            let fit =
-                self.add_parameter_variables(start, &own_values, &mut budget, &mut entries)?;
-            is_extended = fit || !is_plain;
-        }
-
-        values.extend(own_values);
-        let mut fit = true;
-        if !is_extended {
-            (entries, (base_id, budget)) = (PackedStrings::new(), from_scratch);
-            fit = self.add_parameter_variables(start, &values, &mut budget, &mut entries)?;
-        }
+        let inheritance = self.inherit(start, map, is_plain);
+        let ParameterVariables {
+            parent,
+            mut entries,
+            values,
+            is_extensible,
+        } = self.parameter_variables(start, inheritance, is_plain)?;
 
         self.add_declared_variables(start, &values, &mut entries)?;
         for (name, value) in extra_variables {
@@ -421,7 +413,7 @@ impl Environments {
             self.write_parameters(start, ParameterFile::Parameters, &values)?;
         // The last entry of a name counts, so ours come after the parameters.
         entries.push_entry("DAGMAR_PARAMETERS", file.as_os_str().as_bytes());
-        if let Some(map_environment) = map_environment {
+        if let Some(map_environment) = map.and_then(|key| self.by_key.get(&key)) {
             entries.push_entry("DAGMAR_LISTS", map_environment.file.as_os_str().as_bytes());
         }
 
@@ -433,18 +425,10 @@ impl Environments {
         }
 
         add_run_variables(start, self.is_on_cluster, &mut entries);
-        let id = self.define(base_id, &entries, batch);
+        let id = self.define(parent.id, &entries, batch);
         if let Some(map_environment) = map.and_then(|key| self.by_key.get_mut(&key)) {
             map_environment.references += 1;
         }
-
-        let _keep_alive = (start.scope.clone(), Some(start.task.clone()));
-        let preceding = start.preceding_steps.clone();
-        let values = if is_plain && fit {
-            values
-        } else {
-            BTreeMap::new()
-        };
 
         Ok(SharedEnvironment {
             id,
@@ -452,19 +436,95 @@ impl Environments {
             map,
             file,
             file_stamp,
-            values,
-            budget,
-            _keep_alive,
-            preceding,
+            values: if is_extensible {
+                values
+            } else {
+                BTreeMap::new()
+            },
+            budget: parent.budget,
+            _keep_alive: (start.scope.clone(), Some(start.task.clone())),
+            preceding: start.preceding_steps.clone(),
         })
     }
 
-    /// The id and remaining budget of the latest environment, its parameters, and the
-    /// additional ones of this step; None if the step does not see all of its parameters.
-    fn extend_latest(
+    /// Finds the environment to extend: that of the `map`, or for a plain step the latest one.
+    fn inherit(
         &mut self,
         start: &StartTrial,
-    ) -> Option<((u32, usize), Parameters, Parameters)> {
+        map: Option<ScopeKey>,
+        is_plain: bool,
+    ) -> Inheritance {
+        if let Some(map) = map.and_then(|key| self.by_key.get(&key)) {
+            return Inheritance {
+                parent: Some(Parent {
+                    id: map.id,
+                    budget: map.budget,
+                }),
+                values: map.values.clone(),
+                own_values: parameters::of_item(&start.scope),
+            };
+        }
+        if is_plain && let Some(inheritance) = self.extend_latest(start) {
+            return inheritance;
+        }
+        Inheritance {
+            parent: None,
+            values: BTreeMap::new(),
+            own_values: start.scope.flatten(),
+        }
+    }
+
+    /// Extends the parent if possible, and else the base environment.
+    fn parameter_variables(
+        &self,
+        start: &StartTrial,
+        inheritance: Inheritance,
+        is_plain: bool,
+    ) -> io::Result<ParameterVariables> {
+        let Inheritance {
+            parent,
+            mut values,
+            mut own_values,
+        } = inheritance;
+        self.insert_paths(start, &mut own_values);
+
+        // A variable cannot be removed again, so a step that sees another value of a parameter does
+        // not extend the environment with the first one.
+        if let Some(mut parent) = parent
+            && !own_values.keys().any(|name| values.contains_key(name))
+        {
+            let mut entries = PackedStrings::new();
+            let fit =
+                self.add_parameter_variables(start, &own_values, &mut parent.budget, &mut entries)?;
+            // Which variables are dropped must not depend on earlier steps, except for items.
+            if fit || !is_plain {
+                values.extend(own_values);
+                return Ok(ParameterVariables {
+                    parent,
+                    entries,
+                    values,
+                    is_extensible: is_plain,
+                });
+            }
+        }
+
+        values.extend(own_values);
+        let mut parent = Parent {
+            id: BASE_ID,
+            budget: ENVIRONMENT_BYTES_MAX,
+        };
+        let mut entries = PackedStrings::new();
+        let fit = self.add_parameter_variables(start, &values, &mut parent.budget, &mut entries)?;
+        Ok(ParameterVariables {
+            parent,
+            entries,
+            values,
+            is_extensible: is_plain && fit,
+        })
+    }
+
+    /// Takes the parameters of the latest environment; None if the step does not see all of them.
+    fn extend_latest(&mut self, start: &StartTrial) -> Option<Inheritance> {
         let key = self.latest.take()?;
         let latest = self.by_key.get_mut(&key)?;
         let values = std::mem::take(&mut latest.values);
@@ -479,11 +539,14 @@ impl Environments {
 
         let mut added = start.scope.overlay.added_since(&scope.overlay)?;
         added.retain(|(name, _)| !OutputKind::File.matches(name));
-        Some((
-            (latest.id, latest.budget),
+        Some(Inheritance {
+            parent: Some(Parent {
+                id: latest.id,
+                budget: latest.budget,
+            }),
             values,
-            added.into_iter().collect(),
-        ))
+            own_values: added.into_iter().collect(),
+        })
     }
 
     /// The environment that all items of a map extend: the parameters that the map sees. Its lists
@@ -841,8 +904,8 @@ impl ParameterFile {
     pub fn of(path: &Path) -> Option<ParameterFile> {
         let (_, extension) = path.file_name()?.to_str()?.split_once('.')?;
         let mut kinds = [ParameterFile::Parameters, ParameterFile::Lists].into_iter();
-        kinds.find(|it| {
-            it.extension() == extension
+        kinds.find(|kind| {
+            kind.extension() == extension
                 && path
                     .parent()
                     .is_some_and(|dir| dir.ends_with(PARAMETERS_DIR))

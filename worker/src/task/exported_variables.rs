@@ -175,26 +175,7 @@ pub fn outputs(
                 continue;
             }
 
-            let error = |reason: &str| BadOutput {
-                location: OutputLocation::Variable(variable.clone()),
-                reason: reason.to_owned(),
-            };
-            if !parameter::is_name(&name) {
-                return Err(error(&format!(
-                    "invalid parameter name: {}",
-                    parameter::NAME_RULE
-                )));
-            }
-
-            let Ok(text) = std::str::from_utf8(text) else {
-                return Err(error("invalid UTF-8; a parameter must be text or JSON"));
-            };
-            let value = kinds.parse_variable(&name, text);
-            let output = OutputValue {
-                key: OutputKind::Parameter.key(&name),
-                value,
-                source: OutputSource::Variable,
-            };
+            let output = exported_parameter(&name, variable, text, kinds)?;
             changed.insert(name, output);
         }
     }
@@ -203,23 +184,40 @@ pub fn outputs(
         let Some(text) = exported.get(name) else {
             continue;
         };
-        let Ok(text) = std::str::from_utf8(text) else {
-            let reason = "invalid UTF-8; a parameter must be text or JSON".to_owned();
-            return Err(BadOutput {
-                location: OutputLocation::Variable(name.clone()),
-                reason,
-            });
-        };
-
-        let value = kinds.parse(name, text);
         let output = OutputValue {
             key: OutputKind::Parameter.key(name),
-            value,
+            value: kinds.parse(name, text_of(name, text)?),
             source: OutputSource::File,
         };
         changed.insert(name.clone(), output);
     }
     Ok(changed)
+}
+
+fn exported_parameter(
+    name: &str,
+    variable: &str,
+    bytes: &[u8],
+    kinds: &ParameterKinds,
+) -> Result<OutputValue, BadOutput> {
+    if !parameter::is_name(name) {
+        return Err(BadOutput {
+            location: OutputLocation::Variable(variable.to_owned()),
+            reason: format!("invalid parameter name: {}", parameter::NAME_RULE),
+        });
+    }
+    Ok(OutputValue {
+        key: OutputKind::Parameter.key(name),
+        value: kinds.parse_variable(name, text_of(variable, bytes)?),
+        source: OutputSource::Variable,
+    })
+}
+
+fn text_of<'a>(variable: &str, bytes: &'a [u8]) -> Result<&'a str, BadOutput> {
+    std::str::from_utf8(bytes).map_err(|_| BadOutput {
+        location: OutputLocation::Variable(variable.to_owned()),
+        reason: "invalid UTF-8; a parameter must be text or JSON".to_owned(),
+    })
 }
 
 /// The `*_TRACK_*` variables of a script, in the order of their steps.

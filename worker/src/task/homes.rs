@@ -54,7 +54,8 @@ impl RunHomes {
     }
 
     fn hold(&self, path: PathBuf) -> Arc<RunHome> {
-        let (mut homes, now) = (lock(&self.homes), Instant::now());
+        let mut homes = lock(&self.homes);
+        let now = Instant::now();
         let new = |path: &PathBuf| (Arc::new(RunHome(path.clone())), now);
         let (home, last_used) = homes.entry(path).or_insert_with_key(new);
         *last_used = now;

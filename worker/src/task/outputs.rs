@@ -66,9 +66,9 @@ pub fn collect(
     let exported = exported.ok_or_else(deleted)?;
     let mut merged = exported_variables::outputs(&exported, parameters, returns, kinds)?;
     for (name, output) in &merged {
-        check_is_data(name, &output.value).map_err(|reason| BadOutput {
+        check_is_data(name, &output.value).map_err(|error| BadOutput {
             location: OutputLocation::Exports,
-            reason,
+            reason: error.to_string(),
         })?;
     }
 
@@ -94,9 +94,16 @@ pub fn collect(
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("`{}` contains the reserved key `{key}`", sanitize(.output))]
+struct ReservedKey {
+    output: String,
+    key: &'static str,
+}
+
 /// Refuses a value that a Python step would unpickle or evaluate. A script may pass on JSON from
 /// anywhere, such as the response of a server.
-fn check_is_data(name: &str, value: &Value) -> Result<(), String> {
+fn check_is_data(name: &str, value: &Value) -> Result<(), ReservedKey> {
     let json = value.raw_json();
     let is_key = |key: &&str| json.contains(&format!("\"{key}\": "));
     let keys = if json.starts_with(['{', '[']) {
@@ -106,10 +113,10 @@ fn check_is_data(name: &str, value: &Value) -> Result<(), String> {
     };
 
     match keys.iter().copied().find(is_key) {
-        Some(key) => Err(format!(
-            "`{}` contains the reserved key `{key}`",
-            sanitize(name)
-        )),
+        Some(key) => Err(ReservedKey {
+            output: name.to_owned(),
+            key,
+        }),
         None => Ok(()),
     }
 }
@@ -273,10 +280,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             continue;
         }
         let number = lines.number;
-        let bad = |reason: &str| BadOutput {
-            location: OutputLocation::Line(number),
-            reason: reason.to_owned(),
-        };
+        let bad = |reason: &str| bad_line(number, reason);
         if values.len() + others.len() > OUTPUTS_MAX {
             return Err(bad(&format!(
                 "a step can have at most {OUTPUTS_MAX} outputs; combine them into one JSON value"
@@ -297,32 +301,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             continue;
         }
 
-        let (split_at, heredoc) = match (line.find('='), line.find("<<")) {
-            (Some(equals), Some(marker)) if marker < equals => (marker, true),
-            (None, Some(marker)) => (marker, true),
-            (Some(equals), _) => (equals, false),
-            (None, None) => return Err(bad("missing `=`; expected `name=value`")),
-        };
-
-        let name = line[..split_at].trim();
-        if name.is_empty() {
-            return Err(bad("missing name; expected `name=value`"));
-        }
-        if !parameter::is_name(name) {
-            let rule = parameter::NAME_RULE;
-            return Err(bad(&format!(
-                "invalid parameter name `{}`: {rule}",
-                sanitize(name)
-            )));
-        }
-
-        let value = if heredoc {
-            let text = lines.read_heredoc(line[split_at + 2..].trim(), number)?;
-            kinds.parse(name, &text)
-        } else {
-            kinds.parse(name, &line[split_at + 1..])
-        };
-        check_is_data(name, &value).map_err(|reason| bad(&reason))?;
+        let (name, value) = parse_assignment(line, &mut lines, kinds)?;
         add_ranked(&mut values, name, (Precedence::Line, value));
     }
 
@@ -338,6 +317,50 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
         ));
     }
     Ok(by_name(others, values))
+}
+
+/// Parses the `line` that was read last: `name=value`, or `name<<END` with the lines that follow.
+fn parse_assignment<'a>(
+    line: &'a str,
+    lines: &mut Lines<'_>,
+    kinds: &ParameterKinds,
+) -> Result<(&'a str, Value), BadOutput> {
+    let number = lines.number;
+    let bad = |reason: &str| bad_line(number, reason);
+    let (split_at, heredoc) = match (line.find('='), line.find("<<")) {
+        (Some(equals), Some(marker)) if marker < equals => (marker, true),
+        (None, Some(marker)) => (marker, true),
+        (Some(equals), _) => (equals, false),
+        (None, None) => return Err(bad("missing `=`; expected `name=value`")),
+    };
+
+    let name = line[..split_at].trim();
+    if name.is_empty() {
+        return Err(bad("missing name; expected `name=value`"));
+    }
+    if !parameter::is_name(name) {
+        let rule = parameter::NAME_RULE;
+        return Err(bad(&format!(
+            "invalid parameter name `{}`: {rule}",
+            sanitize(name)
+        )));
+    }
+
+    let value = if heredoc {
+        let text = lines.read_heredoc(line[split_at + 2..].trim(), number)?;
+        kinds.parse(name, &text)
+    } else {
+        kinds.parse(name, &line[split_at + 1..])
+    };
+    check_is_data(name, &value).map_err(|error| bad(&error.to_string()))?;
+    Ok((name, value))
+}
+
+fn bad_line(number: usize, reason: &str) -> BadOutput {
+    BadOutput {
+        location: OutputLocation::Line(number),
+        reason: reason.to_owned(),
+    }
 }
 
 fn add_ranked<'a>(values: &mut BTreeMap<&'a str, Ranked>, name: &'a str, ranked: Ranked) {
@@ -384,9 +407,10 @@ fn parse_other(line: &str) -> Option<Option<OutputValue>> {
 fn parse_typed<'a>(line: &'a str, kinds: &ParameterKinds) -> Option<(&'a str, Precedence, Value)> {
     let (way, rest) = line.split_once(' ')?;
     let (name, json) = rest.split_once('=')?;
-    let value = Value::parse(json)
-        .ok()
-        .filter(|_| parameter::is_name(name))?;
+    if !parameter::is_name(name) {
+        return None;
+    }
+    let value = Value::parse(json).ok()?;
     match way {
         "return" => Some((name, Precedence::Returned, value)),
         "set" => Some((name, Precedence::Set, value)),

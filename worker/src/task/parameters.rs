@@ -121,7 +121,7 @@ pub fn of_item(scope: &Scope) -> Parameters {
             values.insert(name.clone(), value.clone());
         }
     };
-    for item in scope.base.iter() {
+    if let Some(item) = &scope.base {
         item.overlay.for_each(&mut add);
     }
     scope.overlay.for_each(&mut add);

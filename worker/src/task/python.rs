@@ -160,7 +160,7 @@ pub fn shared_library_dir(inherited: &[(OsString, OsString)]) -> Option<PathBuf>
     let user = rustix::process::geteuid().as_raw();
     let is_own = |dir: &Path| {
         let nearest = dir.ancestors().find_map(|dir| dir.metadata().ok());
-        nearest.is_some_and(|it| it.uid() == user && it.mode() & 0o002 == 0)
+        nearest.is_some_and(|metadata| metadata.uid() == user && metadata.mode() & 0o002 == 0)
     };
     if dir.is_relative() || !is_own(&dir) {
         return None;

@@ -115,9 +115,10 @@ impl SecretCaches {
 
 impl SecretCacheKey {
     fn of(start: &StartTrial) -> SecretCacheKey {
-        // Checkpoints differ from run to run.
-        let Some(code) = start.code_snapshot.filter(|_| start.task.keep.is_empty()) else {
-            return SecretCacheKey::Run(start.name.run);
+        let code = match start.code_snapshot {
+            // Checkpoints differ from run to run.
+            Some(code) if start.task.keep.is_empty() => code,
+            _ => return SecretCacheKey::Run(start.name.run),
         };
         let patterns = start
             .task
@@ -126,7 +127,8 @@ impl SecretCacheKey {
             .iter()
             .filter_map(|text| PathPattern::new(text).ok());
         let patterns: Vec<PathPattern> = patterns.collect();
-        let is_input = |artifact: &Artifact| patterns.iter().any(|it| artifact.may_match(it));
+        let is_input =
+            |artifact: &Artifact| patterns.iter().any(|pattern| artifact.may_match(pattern));
         let working_dir = start
             .task
             .environment
@@ -207,8 +209,8 @@ impl SecretCache {
 
     /// The cached lookup of a secret; None if it was never fetched.
     pub fn find(&self, source: &SecretSource, name: &str) -> Option<SecretLookup> {
-        if let Err(reason) = self.host.check_fetch(source, name) {
-            return Some(Err(reason));
+        if let Err(error) = self.host.check_fetch(source, name) {
+            return Some(Err(error.to_string()));
         }
         Some(lock(&self.by_source).get(source)?.get(name)?.lookup.clone())
     }
@@ -216,7 +218,8 @@ impl SecretCache {
     /// The names to fetch from each source. A missing secret is fetched every time, unless it is
     /// only needed for masking.
     fn to_fetch<'a>(&self, task: &'a Task) -> BTreeMap<&'a SecretSource, Vec<&'a str>> {
-        let (cached_secrets, required) = (lock(&self.by_source), &task.secrets.names);
+        let cached_secrets = lock(&self.by_source);
+        let required = &task.secrets.names;
         let mut to_fetch: BTreeMap<_, Vec<&str>> = BTreeMap::new();
         for (source, name) in task
             .secrets

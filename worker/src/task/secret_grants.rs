@@ -73,7 +73,7 @@ impl SecretGrants {
         let files = Vec::from_iter(
             file_names()
                 .take(FILES_MAX)
-                .flat_map(|it| self.of_file(&it)),
+                .flat_map(|name| self.of_file(&name)),
         );
         [
             labels_of(SecretLocation::Variable, variables),
@@ -103,6 +103,16 @@ pub struct HostSecrets {
     pub namespace: Namespace,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the namespace `{namespace}` has no secret `{id}` in AWS Secrets Manager; start the worker \
+     with `--aws-secrets {namespace}:{id}`"
+)]
+pub(super) struct NotGranted {
+    namespace: Namespace,
+    id: String,
+}
+
 impl HostSecrets {
     /// The granted variables, and the one that names the directory of secrets.
     pub fn variables(&self) -> Vec<(OsString, OsString)> {
@@ -125,7 +135,7 @@ impl HostSecrets {
     }
 
     /// Commands and plugins need no grant, because they run with the rights of the step.
-    pub(super) fn check_fetch(&self, source: &SecretSource, name: &str) -> Result<(), String> {
+    pub(super) fn check_fetch(&self, source: &SecretSource, name: &str) -> Result<(), NotGranted> {
         let SecretSource::Aws {
             prefix, location, ..
         } = source
@@ -146,19 +156,21 @@ impl HostSecrets {
             id.starts_with(granted)
                 && (granted.is_empty() || granted.contains(':') == id.contains(':'))
         };
-        if grants.is_empty() && namespace.is_default()
-            || grants
+        let is_granted = if grants.is_empty() {
+            namespace.is_default()
+        } else {
+            grants
                 .iter()
                 .filter_map(|grant| grant.to(namespace))
                 .any(covers)
-        {
+        };
+        if is_granted {
             return Ok(());
         }
-
-        Err(format!(
-            "the namespace `{namespace}` has no secret `{id}` in AWS Secrets Manager; start the \
-             worker with `--aws-secrets {namespace}:{id}`"
-        ))
+        Err(NotGranted {
+            namespace: namespace.clone(),
+            id,
+        })
     }
 
     /// Fails if the task user could bypass the grants by reading the files itself.
@@ -190,7 +202,7 @@ fn file_names() -> impl Iterator<Item = String> {
     let files = fs::read_dir(directory()).into_iter().flatten().flatten();
     files
         .filter(|file| file.path().is_file())
-        .filter_map(|it| it.file_name().into_string().ok())
+        .filter_map(|file| file.file_name().into_string().ok())
 }
 
 #[cfg(test)]

@@ -50,16 +50,28 @@ enum BadSecret {
 }
 
 impl BadSecret {
-    fn describe(self, name: &str) -> String {
+    fn named(self, name: &str) -> SecretError {
+        let name = name.to_owned();
         match self {
-            BadSecret::HasNul => format!("secret `{name}` contains a NUL character"),
-            BadSecret::TooLarge => format!(
-                "with `{name}`, the secrets of the pipeline exceed the limit of {} KiB; keep \
-                 large values in a file that the step reads",
-                SECRETS_BYTES_MAX >> 10
-            ),
+            BadSecret::HasNul => SecretError::HasNul { name },
+            BadSecret::TooLarge => SecretError::TooLarge { name },
         }
     }
+}
+
+/// The secret that keeps a step from starting.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    #[error("cannot read secret `{name}`: {reason}")]
+    Unreadable { name: String, reason: String },
+    #[error("secret `{name}` contains a NUL character")]
+    HasNul { name: String },
+    #[error(
+        "with `{name}`, the secrets of the pipeline exceed the limit of {} KiB; keep large values \
+         in a file that the step reads",
+        SECRETS_BYTES_MAX >> 10
+    )]
+    TooLarge { name: String },
 }
 
 impl TaskSecrets {
@@ -116,7 +128,7 @@ pub fn look_up(
     environment: &[(OsString, OsString)],
     secret_cache: &SecretCache,
     roots: [&Path; 2],
-) -> Result<TaskSecrets, String> {
+) -> Result<TaskSecrets, SecretError> {
     let secrets = &task.secrets;
     let mut resolved = TaskSecrets::default();
     if secrets.is_empty() {
@@ -126,12 +138,12 @@ pub fn look_up(
     let source = OpenSource::open(&secrets.source, environment, secret_cache, roots);
     for name in &secrets.names {
         let Some(value) = source.find(name) else {
-            return Err(format!(
-                "cannot read secret `{name}`: {}",
-                source.missing_reason(name)
-            ));
+            return Err(SecretError::Unreadable {
+                name: name.clone(),
+                reason: source.missing_reason(name),
+            });
         };
-        resolved.mask(&value).map_err(|bad| bad.describe(name))?;
+        resolved.mask(&value).map_err(|bad| bad.named(name))?;
         resolved.variables.push((name.clone(), value));
     }
 
@@ -143,7 +155,7 @@ pub fn look_up(
         match resolved.mask(&value) {
             Ok(()) => Ok(Some((name.clone(), value))),
             Err(BadSecret::HasNul) => Ok(None),
-            Err(bad @ BadSecret::TooLarge) => Err(bad.describe(name)),
+            Err(bad @ BadSecret::TooLarge) => Err(bad.named(name)),
         }
     };
 
@@ -175,10 +187,11 @@ fn strings_in(json: &Json) -> Vec<String> {
             } else {
                 JSON_STRING_LENGTH_MIN
             };
-            (text.len() >= min_length)
-                .then(|| text.clone())
-                .into_iter()
-                .collect()
+            if text.len() >= min_length {
+                vec![text.clone()]
+            } else {
+                Vec::new()
+            }
         }
         Json::Array(list) => list.iter().flat_map(strings_in).collect(),
         Json::Object(fields) => fields.values().flat_map(strings_in).collect(),
@@ -410,7 +423,9 @@ mod tests {
                     .map(|(_, value)| String::from_utf8_lossy(value));
                 assert_eq!(values.collect::<Vec<_>>(), expected);
             }
-            (Err(found), Err(expected)) => assert!(found.contains(expected), "{found}"),
+            (Err(found), Err(expected)) => {
+                assert!(found.to_string().contains(expected), "{found}");
+            }
             (found, _) => panic!("{:?}", found.map(|resolved| resolved.variables)),
         }
     }

@@ -42,8 +42,8 @@ impl ThreadCounts {
         if known == OPENMP {
             self.openmp = value
                 .to_str()
-                .and_then(|it| it.parse().ok())
-                .filter(|it| *it > 0);
+                .and_then(|text| text.parse().ok())
+                .filter(|count| *count > 0);
         }
     }
 
@@ -96,8 +96,12 @@ pub fn own_environment() -> impl Iterator<Item = (OsString, OsString)> {
 }
 
 fn is_default(name: &OsStr, value: &OsStr, defaults: &str) -> bool {
+    if name == DEFAULTS {
+        return true;
+    }
     let mut words = defaults.split(',');
     let has_our_value = words.next().is_some_and(|count| value == count);
-    name == DEFAULTS
-        || has_our_value && VARIABLES.iter().any(|it| name == *it) && words.all(|it| name != it)
+    has_our_value
+        && VARIABLES.iter().any(|variable| name == *variable)
+        && words.all(|word| name != word)
 }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use dagmar_common::graph::{Function, SecretSource, Task, TaskCommand};
+use dagmar_common::graph::{Function, PythonFunction, SecretSource, Task, TaskCommand};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::{ExitReason, StartTrial, TrialName, TrialStatus};
 use dagmar_common::template::Template;
@@ -34,104 +34,108 @@ pub struct ColdSteps(BTreeSet<StepKey>);
 /// A step of a run, with all of its items and iterations.
 pub type StepKey = (RunNo, String);
 
-impl ColdSteps {
-    /// Lets the next spawn of this trial be a fork, if its task is a function that can be one.
-    /// `is_copy` means that its `project` is a directory for this trial alone.
-    pub fn request_fork(
-        &self,
-        (python, environment): (&PythonSdk, Option<&VirtualEnvironment>),
-        start: &StartTrial,
-        (project, is_copy): (&Path, bool),
-        home: &[(String, Vec<u8>)],
-        additions: &mut PackedStrings,
-        batch: &mut RequestBatch,
-    ) -> Option<StepKey> {
-        let Function::Process(TaskCommand::Python(function)) = &start.task.function else {
-            return None;
-        };
-        let step = step_of(&start.name);
+/// Where a function runs, and with which Python.
+pub struct ForkContext<'a> {
+    pub python: &'a PythonSdk,
+    pub environment: Option<&'a VirtualEnvironment>,
+    pub project: &'a Path,
+    /// Whether `project` is a directory for this trial alone.
+    pub is_copy: bool,
+    pub home_variables: &'a [(String, Vec<u8>)],
+}
 
-        // Another worker may have seen what ended the last attempt.
-        let is_direct = crate::executor::for_task(&start.task).is_direct();
-        if function.cold_start || !is_direct || start.name.attempt > 1 || self.0.contains(&step) {
-            return None;
-        }
-
-        // Preloaded modules would see the placeholders instead of their values.
-        if start
-            .task
-            .environment
-            .env
-            .iter()
-            .any(|(_, value)| !Template(value).is_plain())
+impl ForkContext<'_> {
+    /// The interpreter of a function; None if other trials cannot use it, or not yet.
+    fn shared_interpreter(&self, function: &PythonFunction, task: &Task) -> Option<PathBuf> {
+        if let Some(environment) = self.environment
+            && !environment.is_built
         {
             return None;
         }
 
-        if environment.is_some_and(|environment| !environment.is_built) {
+        let requested = function.interpreter.as_deref();
+        let interpreter = self
+            .python
+            .interpreter(requested, task, self.project, self.environment);
+        if self.is_copy && interpreter.starts_with(self.project) {
             return None;
         }
-        let interpreter = python.interpreter(
-            function.interpreter.as_deref(),
-            &start.task,
-            project,
-            environment,
-        );
-        if is_copy && interpreter.starts_with(project) {
-            return None;
-        }
+        Some(interpreter)
+    }
 
-        let mut changes = environment_changes(python, &start.task);
-        // Libraries read these when they are imported.
-        for entry in additions.view().iter().map(|entry| entry.to_bytes()) {
-            if entry
-                .split(|byte| *byte == b'=')
-                .next()
-                .is_some_and(thread_counts::is_variable)
-            {
-                changes.push(entry);
-            }
-        }
-
-        let mut argv = PackedStrings::new();
-        argv.push(interpreter.as_os_str().as_bytes());
-        argv.push(
-            python
-                .library()
-                .join("dagmar/runtime/forkserver/main.py")
-                .as_os_str()
-                .as_bytes(),
-        );
-
-        // The project in a copy changes with each trial.
-        let shared_project = if is_copy {
+    /// Empty for a copy, which changes with each trial.
+    fn shared_project(&self) -> &[u8] {
+        if self.is_copy {
             b""
         } else {
-            project.as_os_str().as_bytes()
-        };
+            self.project.as_os_str().as_bytes()
+        }
+    }
 
-        // Each combination of settings has its own file.
+    /// The list of modules to preload. Each combination of settings has its own file.
+    fn preload_file(
+        &self,
+        task: &Task,
+        interpreter: &Path,
+        argv: &PackedStrings,
+        changes: &PackedStrings,
+    ) -> PathBuf {
         let mut key = [
             argv.view().bytes(),
-            shared_project,
+            self.shared_project(),
             b"\0",
             changes.view().bytes(),
         ]
         .concat();
         if interpreter.is_relative() {
             // Above their own directories, all copies find the same files.
-            let top = if is_copy { project } else { Path::new("") };
-            key.extend(version_files(&task_directory(&start.task, project), top));
+            let top = if self.is_copy {
+                self.project
+            } else {
+                Path::new("")
+            };
+            key.extend(version_files(&task_directory(task, self.project), top));
         }
 
         let name = format!("ahead-{}", &Digest::of(&key).to_string()[..16]);
-        let file = python.preload_file(&name);
-        argv.push(file.as_os_str().as_bytes());
-        argv.push(shared_project);
-        additions.push_entry(PRELOAD_VARIABLE, file.as_os_str().as_bytes());
+        self.python.preload_file(&name)
+    }
+}
+
+impl ColdSteps {
+    /// Lets the next spawn of this trial be a fork, if its task is a function that can be one.
+    pub fn request_fork(
+        &self,
+        start: &StartTrial,
+        context: &ForkContext<'_>,
+        additions: &mut PackedStrings,
+        batch: &mut RequestBatch,
+    ) -> Option<StepKey> {
+        let task = &*start.task;
+        let Function::Process(TaskCommand::Python(function)) = &task.function else {
+            return None;
+        };
+        let step = step_of(&start.name);
+        if function.cold_start || self.0.contains(&step) || !may_fork(start) {
+            return None;
+        }
+        let interpreter = context.shared_interpreter(function, task)?;
+
+        let mut changes = environment_changes(context.python, task);
+        copy_thread_counts(additions, &mut changes);
+
+        let library = context.python.library();
+        let server = library.join("dagmar/runtime/forkserver/main.py");
+        let mut argv = PackedStrings::new();
+        argv.push(interpreter.as_os_str().as_bytes());
+        argv.push(server.as_os_str().as_bytes());
+        let preload_file = context.preload_file(task, &interpreter, &argv, &changes);
+        argv.push(preload_file.as_os_str().as_bytes());
+        argv.push(context.shared_project());
+        additions.push_entry(PRELOAD_VARIABLE, preload_file.as_os_str().as_bytes());
 
         // Preloaded modules remember these, so runs with their own homes share no server.
-        for (name, value) in home {
+        for (name, value) in context.home_variables {
             changes.push_entry(name, value);
         }
         batch.push(&Request::Fork {
@@ -151,6 +155,29 @@ impl ColdSteps {
         }
         if self.0.len() > COLD_STEPS_MAX {
             self.0.pop_first();
+        }
+    }
+}
+
+fn may_fork(start: &StartTrial) -> bool {
+    let is_direct = crate::executor::for_task(&start.task).is_direct();
+    // Another worker may have seen what ended the last attempt.
+    if !is_direct || start.name.attempt > 1 {
+        return false;
+    }
+
+    // Preloaded modules would see the placeholders instead of their values.
+    let declared = &start.task.environment.env;
+    declared.iter().all(|(_, value)| Template(value).is_plain())
+}
+
+/// Libraries read these variables when they are imported.
+fn copy_thread_counts(from: &PackedStrings, to: &mut PackedStrings) {
+    for entry in from.view().iter() {
+        let entry = entry.to_bytes();
+        let name = entry.split(|byte| *byte == b'=').next();
+        if name.is_some_and(thread_counts::is_variable) {
+            to.push(entry);
         }
     }
 }

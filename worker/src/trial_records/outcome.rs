@@ -86,63 +86,16 @@ fn write_text(text: &str, out: &mut Vec<u8>) {
 pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
     let mut fields = Fields(bytes);
     let fence = Fence(u64::from_le_bytes(fields.take()?));
-    let [kind] = fields.take()?;
-    let detail = u32::from_le_bytes(fields.take()?);
-    let status = match kind {
-        0 => TrialStatus::Succeeded,
-        1 => TrialStatus::Cancelled,
-        2 => TrialStatus::Failed(ExitReason::Code(u8::try_from(detail).ok()?)),
-        3 => TrialStatus::Failed(ExitReason::Signal(u8::try_from(detail).ok()?)),
-        4 => TrialStatus::Failed(ExitReason::TimeLimit),
-        5 => TrialStatus::Failed(ExitReason::NotStarted(detail as i32)),
-        6 => TrialStatus::Failed(ExitReason::InvalidOutput),
-        7 => TrialStatus::Failed(ExitReason::OutOfMemory),
-        8 => TrialStatus::Failed(ExitReason::ProcessLimit),
-        9 => TrialStatus::Failed(ExitReason::OutOfDisk),
-        _ => return None,
-    };
-
+    let status = fields.status()?;
     let started_at = WallTime(i64::from_le_bytes(fields.take()?));
     let duration = Span(u64::from_le_bytes(fields.take()?));
-    let log = match fields.take()? {
-        [0] => None,
-        [1] => Some(LogRange {
-            fence: Fence(u64::from_le_bytes(fields.take()?)),
-            segment: u32::from_le_bytes(fields.take()?),
-            offset: u64::from_le_bytes(fields.take()?),
-            length: u64::from_le_bytes(fields.take()?),
-            dropped_bytes: u64::from_le_bytes(fields.take()?),
-            ..LogRange::default()
-        }),
-        _ => return None,
-    };
-
-    let usage = match fields.take()? {
-        [0] => None,
-        [1] => Some(ResourceUsage {
-            cpu_time: Span(u64::from_le_bytes(fields.take()?)),
-            peak_memory: u64::from_le_bytes(fields.take()?),
-            requested_cpu_millis: u32::from_le_bytes(fields.take()?),
-            requested_memory: u64::from_le_bytes(fields.take()?),
-        }),
-        _ => return None,
-    };
-
+    let log = fields.optional(Fields::log_range)?;
+    let usage = fields.optional(Fields::usage)?;
     let last_lines = fields.text()?.into();
+
     let mut outputs = Vec::new();
     while !fields.0.is_empty() {
-        let source = match fields.take()? {
-            [0] => OutputSource::File,
-            [1] => OutputSource::Variable,
-            _ => return None,
-        };
-        let name = fields.text()?.into();
-        let value = Value::from_raw_json(fields.text()?);
-        outputs.push(OutputValue {
-            key: name,
-            value,
-            source,
-        });
+        outputs.push(fields.output()?);
     }
 
     Some(Outcome {
@@ -171,6 +124,64 @@ impl<'a> Fields<'a> {
         let (text, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         std::str::from_utf8(text).ok()
+    }
+
+    /// A field behind a byte that says whether it is present.
+    fn optional<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
+        match self.take()? {
+            [0] => Some(None),
+            [1] => read(self).map(Some),
+            _ => None,
+        }
+    }
+
+    fn status(&mut self) -> Option<TrialStatus> {
+        let [kind] = self.take()?;
+        let detail = u32::from_le_bytes(self.take()?);
+        Some(match kind {
+            0 => TrialStatus::Succeeded,
+            1 => TrialStatus::Cancelled,
+            2 => TrialStatus::Failed(ExitReason::Code(u8::try_from(detail).ok()?)),
+            3 => TrialStatus::Failed(ExitReason::Signal(u8::try_from(detail).ok()?)),
+            4 => TrialStatus::Failed(ExitReason::TimeLimit),
+            5 => TrialStatus::Failed(ExitReason::NotStarted(detail as i32)),
+            6 => TrialStatus::Failed(ExitReason::InvalidOutput),
+            7 => TrialStatus::Failed(ExitReason::OutOfMemory),
+            8 => TrialStatus::Failed(ExitReason::ProcessLimit),
+            9 => TrialStatus::Failed(ExitReason::OutOfDisk),
+            _ => return None,
+        })
+    }
+
+    fn log_range(&mut self) -> Option<LogRange> {
+        Some(LogRange {
+            fence: Fence(u64::from_le_bytes(self.take()?)),
+            segment: u32::from_le_bytes(self.take()?),
+            offset: u64::from_le_bytes(self.take()?),
+            length: u64::from_le_bytes(self.take()?),
+            dropped_bytes: u64::from_le_bytes(self.take()?),
+            ..LogRange::default()
+        })
+    }
+
+    fn usage(&mut self) -> Option<ResourceUsage> {
+        Some(ResourceUsage {
+            cpu_time: Span(u64::from_le_bytes(self.take()?)),
+            peak_memory: u64::from_le_bytes(self.take()?),
+            requested_cpu_millis: u32::from_le_bytes(self.take()?),
+            requested_memory: u64::from_le_bytes(self.take()?),
+        })
+    }
+
+    fn output(&mut self) -> Option<OutputValue> {
+        let source = match self.take()? {
+            [0] => OutputSource::File,
+            [1] => OutputSource::Variable,
+            _ => return None,
+        };
+        let key = self.text()?.into();
+        let value = Value::from_raw_json(self.text()?);
+        Some(OutputValue { key, value, source })
     }
 }
 

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use dagmar_storage::files::{AtomicFile, Durability};
@@ -24,6 +24,26 @@ const BUILD_FAILED_EXIT_CODE: u8 = 125;
 const PROJECT_LINK_FILE: &str = "_dagmar_project.py";
 const PROJECT_LINK_SOURCE: &str = include_str!("project_link.py");
 
+#[derive(Debug, thiserror::Error)]
+enum BuildError {
+    #[error("invalid environment specification: {0}")]
+    InvalidSpecification(serde_json::Error),
+    #[error("{}: {error}", .dir.display())]
+    Io { dir: PathBuf, error: io::Error },
+    #[error(
+        "installing from {} needs uv, which is not in PATH; install it on this host, or write a \
+         requirements file with `uv export` and use that as `lockfile`",
+        .lockfile.file_name().unwrap_or_default().display()
+    )]
+    NeedsUv { lockfile: PathBuf },
+    #[error("cannot confirm that uv.lock matches pyproject.toml; run `uv lock` to update it")]
+    StaleUvLock,
+    #[error("cannot start {program}: {error}; check that it is installed")]
+    CannotStart { program: String, error: io::Error },
+    #[error("failed to {action}; see the output above")]
+    CommandFailed { action: &'static str },
+}
+
 struct Builder<'a> {
     environment: &'a VirtualEnvironment,
     has_uv: bool,
@@ -31,22 +51,19 @@ struct Builder<'a> {
 
 impl VirtualEnvironment {
     /// Builds the environment, unless another step did so meanwhile.
-    fn build(&self) -> Result<(), String> {
-        let _lock = self.lock().map_err(|error| self.describe_error(&error))?;
+    fn build(&self) -> Result<(), BuildError> {
+        let _lock = self.lock().map_err(|error| self.io_error(error))?;
         if self.is_complete() {
             return Ok(());
         }
         let has_uv = run_as::command("uv").arg("--version").output().is_ok();
-        if let Some(file) = self
-            .file
-            .as_ref()
-            .filter(|_| self.format.is_some() && !has_uv)
+        if let Some(file) = &self.file
+            && self.format.is_some()
+            && !has_uv
         {
-            return Err(format!(
-                "installing from {} needs uv, which is not in PATH; install it on this host, or \
-                 write a requirements file with `uv export` and use that as `lockfile`",
-                file.file_name().unwrap_or_default().display()
-            ));
+            return Err(BuildError::NeedsUv {
+                lockfile: file.clone(),
+            });
         }
 
         eprintln!("building the Python environment {}", self.dir.display());
@@ -58,9 +75,7 @@ impl VirtualEnvironment {
         builder.install()?;
         builder.copy_local_packages()?;
         builder.link_project()?;
-        builder
-            .finish()
-            .map_err(|error| self.describe_error(&error))
+        builder.finish().map_err(|error| self.io_error(error))
     }
 
     fn lock(&self) -> io::Result<File> {
@@ -85,19 +100,25 @@ impl VirtualEnvironment {
         Ok(lock)
     }
 
-    fn describe_error(&self, error: &io::Error) -> String {
-        format!("{}: {error}", self.dir.display())
+    fn io_error(&self, error: io::Error) -> BuildError {
+        BuildError::Io {
+            dir: self.dir.clone(),
+            error,
+        }
     }
 }
 
 impl Builder<'_> {
     /// Creates an empty environment, with the Python that is closest to the pinned one.
-    fn create(&self) -> Result<(), String> {
+    fn create(&self) -> Result<(), BuildError> {
         let VirtualEnvironment { pin, version, .. } = self.environment;
         if let Some(pinned) = pin.as_ref().map(|pin| pin.version.as_str()) {
             let minor = pinned.split('.').take(2).collect::<Vec<_>>().join(".");
             // Only uv can look for a patch version.
-            if self.has_uv && self.create_with(pinned).is_ok() || self.create_with(&minor).is_ok() {
+            if self.has_uv && self.create_with(pinned).is_ok() {
+                return Ok(());
+            }
+            if self.create_with(&minor).is_ok() {
                 return Ok(());
             }
             eprintln!("dagmar: Python {pinned} is unavailable; using another version");
@@ -105,10 +126,10 @@ impl Builder<'_> {
         self.create_with(version)
     }
 
-    fn create_with(&self, version: &str) -> Result<(), String> {
+    fn create_with(&self, version: &str) -> Result<(), BuildError> {
         let dir = &self.environment.dir;
         if dir.exists() {
-            remove_all(dir).map_err(|error| self.environment.describe_error(&error))?;
+            remove_all(dir).map_err(|error| self.environment.io_error(error))?;
         }
         let mut create = match (self.has_uv, version) {
             (true, "") => command("uv", &["venv", "--quiet"]),
@@ -128,12 +149,13 @@ impl Builder<'_> {
     /// The directory of the `uv.lock`, if the packages come from one.
     fn uv_project(&self) -> Option<&Path> {
         let VirtualEnvironment { file, format, .. } = self.environment;
-        file.as_ref()
-            .filter(|_| *format == Some(LockFormat::Uv))?
-            .parent()
+        if *format != Some(LockFormat::Uv) {
+            return None;
+        }
+        file.as_ref()?.parent()
     }
 
-    fn install(&self) -> Result<(), String> {
+    fn install(&self) -> Result<(), BuildError> {
         let environment = self.environment;
         if let Some(project) = self.uv_project() {
             return self.sync(project);
@@ -154,14 +176,16 @@ impl Builder<'_> {
         );
 
         // As constraints, the pinned versions leave indexes, URLs and paths to the requirements.
-        if let Some(pin) = environment.pin.as_ref().filter(|_| !environment.is_exact) {
+        if let Some(pin) = &environment.pin
+            && !environment.is_exact
+        {
             let constraints = environment.dir.join("dagmar-constraints.txt");
             let lines = pin
                 .packages
                 .iter()
                 .map(|(name, version)| format!("{name}=={version}\n"));
             fs::write(&constraints, lines.collect::<String>())
-                .map_err(|error| environment.describe_error(&error))?;
+                .map_err(|error| environment.io_error(error))?;
             return run(
                 "install the recorded package versions",
                 pip.arg("-c").arg(constraints),
@@ -170,7 +194,7 @@ impl Builder<'_> {
         run("install the packages", &mut pip)
     }
 
-    fn sync(&self, project: &Path) -> Result<(), String> {
+    fn sync(&self, project: &Path) -> Result<(), BuildError> {
         let uv = |arguments: &[&str]| {
             let mut uv = command("uv", arguments);
             uv.arg("--python")
@@ -187,23 +211,23 @@ impl Builder<'_> {
         .map_err(|failure| {
             let is_current = uv(&["lock", "--check"])
                 .output()
-                .is_ok_and(|it| it.status.success());
+                .is_ok_and(|output| output.status.success());
             if is_current {
-                return failure;
+                failure
+            } else {
+                BuildError::StaleUvLock
             }
-            "cannot confirm that uv.lock matches pyproject.toml; run `uv lock` to update it"
-                .to_owned()
         })
     }
 
     /// Replaces the links of `-e`, and what was built from older sources: uv has a cache, and
     /// setuptools trusts the directory `build` of a package unless it is given another one.
-    fn copy_local_packages(&self) -> Result<(), String> {
+    fn copy_local_packages(&self) -> Result<(), BuildError> {
         let VirtualEnvironment { dir, copied, .. } = self.environment;
         for (number, package) in copied.iter().enumerate() {
             let settings = dir.join("setuptools.cfg");
             let text = format!("[build]\nbuild_base = {}/build/{number}\n", dir.display());
-            fs::write(&settings, text).map_err(|error| self.environment.describe_error(&error))?;
+            fs::write(&settings, text).map_err(|error| self.environment.io_error(error))?;
             let mut pip = self.installer();
             pip.args(["--no-deps", "--force-reinstall"])
                 .env("DIST_EXTRA_CONFIG", settings);
@@ -212,15 +236,14 @@ impl Builder<'_> {
         Ok(())
     }
 
-    fn link_project(&self) -> Result<(), String> {
+    fn link_project(&self) -> Result<(), BuildError> {
         let environment = self.environment;
-        for site in site_dirs(&environment.dir)
-            .iter()
-            .filter(|_| environment.links_project)
-        {
+        if !environment.links_project {
+            return Ok(());
+        }
+        for site in site_dirs(&environment.dir) {
             let module = site.join(PROJECT_LINK_FILE);
-            fs::write(&module, PROJECT_LINK_SOURCE)
-                .map_err(|error| environment.describe_error(&error))?;
+            fs::write(&module, PROJECT_LINK_SOURCE).map_err(|error| environment.io_error(error))?;
             let mut python = run_as::command(environment.interpreter());
             run(
                 "link the project",
@@ -285,16 +308,14 @@ fn command(program: &str, arguments: &[&str]) -> Command {
 }
 
 /// Runs a command whose output goes into the log of the step.
-fn run(action: &str, command: &mut Command) -> Result<(), String> {
+fn run(action: &'static str, command: &mut Command) -> Result<(), BuildError> {
     let program = command.get_program().to_string_lossy().into_owned();
     // The build logs to stderr, so that stdout holds only the step's own output.
     let result = command.stdin(Stdio::null()).stdout(io::stderr()).status();
     match result {
         Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(format!("failed to {action}; see the output above")),
-        Err(error) => Err(format!(
-            "cannot start {program}: {error}; check that it is installed"
-        )),
+        Ok(_) => Err(BuildError::CommandFailed { action }),
+        Err(error) => Err(BuildError::CannotStart { program, error }),
     }
 }
 
@@ -302,10 +323,10 @@ fn run(action: &str, command: &mut Command) -> Result<(), String> {
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let description = arguments.next().unwrap_or_default();
     let built = serde_json::from_str::<VirtualEnvironment>(&description.to_string_lossy())
-        .map_err(|error| format!("invalid environment specification: {error}"))
+        .map_err(BuildError::InvalidSpecification)
         .and_then(|environment| environment.build());
     let reason = match (built, arguments.next()) {
-        (Err(reason), _) => reason,
+        (Err(error), _) => error.to_string(),
         (Ok(()), None) => "no command to run".to_owned(),
         (Ok(()), Some(program)) => run_as::command(program).args(arguments).exec().to_string(),
     };

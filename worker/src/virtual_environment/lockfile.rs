@@ -44,7 +44,7 @@ impl LockFormat {
             text.extend(
                 UV_PROJECT_FILES
                     .iter()
-                    .flat_map(|it| read_text(&directory.join(it))),
+                    .flat_map(|name| read_text(&directory.join(name))),
             );
         }
 
@@ -108,7 +108,9 @@ fn without_dots(path: &Path) -> PathBuf {
     for component in path.components() {
         match component {
             Component::CurDir => {}
-            Component::ParentDir => _ = resolved.pop(),
+            Component::ParentDir => {
+                resolved.pop();
+            }
             other => resolved.push(other),
         }
     }

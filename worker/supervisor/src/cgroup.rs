@@ -177,7 +177,7 @@ pub fn counter(file: &Path, name: &str) -> u64 {
 pub fn children(cgroup: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(cgroup).into_iter().flatten().flatten();
     entries
-        .filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir()))
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
         .map(|entry| entry.path())
 }
 

@@ -240,7 +240,9 @@ impl Supervisor {
                 None => self.tasks.iter().next().is_none(),
             };
             if ended && !in_running_group {
-                members.into_iter().for_each(procfs::kill);
+                for pid in members {
+                    procfs::kill(pid);
+                }
             }
         }
     }
@@ -263,8 +265,10 @@ impl Supervisor {
     /// supervisor itself.
     fn fence_of(&self, pid: u32) -> Option<u64> {
         let marks = procfs::marks_of(pid);
-        let ours = marks.supervisor.as_deref() == Some(self.environments.mark());
-        marks.fence.filter(|_| ours)
+        if marks.supervisor.as_deref() != Some(self.environments.mark()) {
+            return None;
+        }
+        marks.fence
     }
 
     fn process(&mut self, slot: u32) -> Option<&mut Process> {

@@ -298,11 +298,11 @@ impl Supervisor {
         let finished = self.spawners.is_busy().then_some(now + BUSY_FLUSH_US);
         let orphans = (!self.tasks.is_empty()).then_some(polling.next_orphan_sweep);
         let readable = (!polling.readable.is_empty() && !self.outgoing.is_full()).then_some(now);
-        let exclusive = self
-            .tasks
-            .has_exclusive()
-            .then(|| self.spawners.deadline())
-            .flatten();
+        let exclusive = if self.tasks.has_exclusive() {
+            self.spawners.deadline()
+        } else {
+            None
+        };
         let deadline = exclusive.filter(|at| *at > now);
         let next = [
             finished,
@@ -311,10 +311,11 @@ impl Supervisor {
             self.tasks.next_timer(),
             self.outgoing.due(),
         ];
-        let samples = self
-            .watchdog
-            .next_round()
-            .filter(|_| !self.tasks.is_empty());
+        let samples = if self.tasks.is_empty() {
+            None
+        } else {
+            self.watchdog.next_round()
+        };
         let next = next
             .into_iter()
             .chain([deadline, samples, self.reconnect_deadline]);

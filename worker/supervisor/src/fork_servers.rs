@@ -134,7 +134,8 @@ impl ForkServers {
 
     /// Starts a server for this key, if there is none and the limit allows it.
     fn ensure_started(&self, key: &ForkKey, start: impl FnOnce() -> Result<ForkServer, i32>) {
-        let (mut servers, now) = (lock(&self.servers), clock::boot_us());
+        let mut servers = lock(&self.servers);
+        let now = clock::boot_us();
         servers.retain(|(other_key, state)| {
             let is_expired =
                 matches!(state, ServerState::Cold(last) if now > last + COLD_KEY_TTL_US);
@@ -345,7 +346,10 @@ impl ForkServer {
         drop(child_end);
         send_strings(&channel, &self.fork_request(job, directory))?;
         let pid = receive::<4>(&channel).map(i32::from_ne_bytes)?;
-        let pid = Pid::from_raw(pid).filter(|_| pid > 1).ok_or(Errno::INVAL)?;
+        if pid <= 1 {
+            return Err(Errno::INVAL);
+        }
+        let pid = Pid::from_raw(pid).ok_or(Errno::INVAL)?;
         Ok((pid, channel))
     }
 

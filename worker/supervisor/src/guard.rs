@@ -145,7 +145,9 @@ impl GuardedTrial {
                 continue;
             }
             found_any = true;
-            procfs::tree(root).into_iter().for_each(procfs::kill);
+            for pid in procfs::tree(root) {
+                procfs::kill(pid);
+            }
         }
         found_any
     }

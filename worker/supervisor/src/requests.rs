@@ -10,6 +10,7 @@ use crate::event_loop::{Supervisor, TaskFd, token};
 use crate::fork_servers::ForkKey;
 use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
+use crate::packed::PackedView;
 use crate::protocol::{Event, ExitCause, OnClose, Request, Spawn};
 use crate::residents::ResidentJob;
 use crate::spawn::{CgroupJob, Job, SpawnError};
@@ -61,25 +62,7 @@ impl Supervisor {
                 on_close,
                 cpu_millis,
                 mark,
-            } => {
-                self.hello_received = true;
-                self.on_close = on_close;
-                self.cgroups = None;
-                self.outgoing.outlives_daemon = on_close != OnClose::Kill;
-                self.spawners.resize(cpu_millis);
-                self.release_all_pools(now);
-
-                // The first mark stays, because running processes carry it.
-                if self.environments.mark().is_empty() {
-                    self.environments.set_mark(mark);
-                }
-                if self.has_task_list {
-                    self.send_welcome();
-                    // Before anything starts: a task may kill this process at once. An error shows
-                    // again at the next flush.
-                    let _ = self.flush(now);
-                }
-            }
+            } => self.accept_hello(on_close, cpu_millis, mark, now),
             Request::DefineEnvironment {
                 id,
                 base_id,
@@ -94,35 +77,19 @@ impl Supervisor {
             Request::Lock { fence, lock } => {
                 self.locks.extend(Lock::new(lock).map(|lock| (fence, lock)));
             }
-            Request::Secrets { fence, values } => {
-                let Ok(masks) = self.mask_cache.get(values) else {
-                    eprintln!("supervisor: the daemon sent too many secrets; killing all tasks");
-                    return Err(());
-                };
-                self.masks.extend(masks.map(|masks| (fence, masks)));
-            }
+            Request::Secrets { fence, values } => self.set_secrets(fence, values)?,
             Request::Fork {
                 fence,
                 environment,
                 changes,
                 argv,
-            } => {
-                self.fork_keys
-                    .extend(self.environments.get(environment).map(|environment| {
-                        let changes = changes.to_packed();
-                        let argv = argv.to_packed();
-                        (
-                            fence,
-                            ForkKey {
-                                environment: Arc::clone(environment),
-                                changes,
-                                argv,
-                            },
-                        )
-                    }));
+            } => self.set_fork_key(fence, environment, changes, argv),
+            Request::Resident { fence, pool } => {
+                self.pools.insert(fence, pool);
             }
-            Request::Resident { fence, pool } => _ = self.pools.insert(fence, pool),
-            Request::AwaitReleased { fence } => _ = self.awaiting_released.insert(fence),
+            Request::AwaitReleased { fence } => {
+                self.awaiting_released.insert(fence);
+            }
             Request::ReleasePool { pool } => {
                 self.released_pools.insert(pool);
                 self.dismiss_released(now);
@@ -132,26 +99,82 @@ impl Supervisor {
                 self.request_stop_by_fence(fence, StopRequest::Stop { grace_us }, now);
             }
             Request::Kill { fence } => self.request_stop_by_fence(fence, StopRequest::Kill, now),
-            Request::Recall { fence } => {
-                let slot = self.tasks.slot_of(fence);
-                if let Some(slot) = slot.filter(|slot| self.spawners.dequeue(*slot)) {
-                    self.report_dequeued(slot);
-                }
-            }
+            Request::Recall { fence } => self.recall_task(fence),
             Request::List => self.send_task_list(),
             Request::Acknowledge { fence } => {
                 self.unacknowledged.remove(&fence);
             }
             Request::Deadline { at_us } => self.spawners.extend_deadline(at_us),
-            Request::Shutdown { grace_us } => {
-                self.shutting_down = true;
-                self.drop_queued();
-                for slot in self.tasks.slots() {
-                    self.request_stop(slot, StopRequest::Shutdown { grace_us }, now);
-                }
-            }
+            Request::Shutdown { grace_us } => self.begin_shutdown(grace_us, now),
         }
         Ok(())
+    }
+
+    fn accept_hello(&mut self, on_close: OnClose, cpu_millis: u32, mark: &[u8], now: u64) {
+        self.hello_received = true;
+        self.on_close = on_close;
+        self.cgroups = None;
+        self.outgoing.outlives_daemon = on_close != OnClose::Kill;
+        self.spawners.resize(cpu_millis);
+        self.release_all_pools(now);
+
+        // The first mark stays, because running processes carry it.
+        if self.environments.mark().is_empty() {
+            self.environments.set_mark(mark);
+        }
+
+        if self.has_task_list {
+            self.send_welcome();
+            // Before anything starts: a task may kill this process at once. An error shows again
+            // at the next flush.
+            let _ = self.flush(now);
+        }
+    }
+
+    fn set_secrets(&mut self, fence: u64, values: PackedView<'_>) -> Result<(), ()> {
+        let Ok(masks) = self.mask_cache.get(values) else {
+            eprintln!("supervisor: the daemon sent too many secrets; killing all tasks");
+            return Err(());
+        };
+        if let Some(masks) = masks {
+            self.masks.insert(fence, masks);
+        }
+        Ok(())
+    }
+
+    fn set_fork_key(
+        &mut self,
+        fence: u64,
+        environment: u32,
+        changes: PackedView<'_>,
+        argv: PackedView<'_>,
+    ) {
+        let Some(environment) = self.environments.get(environment) else {
+            return;
+        };
+        let key = ForkKey {
+            environment: Arc::clone(environment),
+            changes: changes.to_packed(),
+            argv: argv.to_packed(),
+        };
+        self.fork_keys.insert(fence, key);
+    }
+
+    /// Drops a task if it is still queued.
+    fn recall_task(&mut self, fence: u64) {
+        if let Some(slot) = self.tasks.slot_of(fence)
+            && self.spawners.dequeue(slot)
+        {
+            self.report_dequeued(slot);
+        }
+    }
+
+    fn begin_shutdown(&mut self, grace_us: u64, now: u64) {
+        self.shutting_down = true;
+        self.drop_queued();
+        for slot in self.tasks.slots() {
+            self.request_stop(slot, StopRequest::Shutdown { grace_us }, now);
+        }
     }
 
     fn start(&mut self, spawn: &Spawn<'_>) {
@@ -160,16 +183,17 @@ impl Supervisor {
         let fork_key = self.fork_keys.remove(&spawn.fence);
         let pool = self.pools.remove(&spawn.fence);
         let awaits_released = self.awaiting_released.remove(&spawn.fence);
-        let environment = self.environments.get(spawn.environment);
-        let Some(environment) = environment.filter(|_| !self.shutting_down) else {
-            self.outgoing.push(&Event::Rejected {
-                fence: spawn.fence,
-                started: false,
-            });
-            return;
-        };
 
-        let environment = Arc::clone(environment);
+        let environment = match self.environments.get(spawn.environment) {
+            Some(environment) if !self.shutting_down => Arc::clone(environment),
+            _ => {
+                self.outgoing.push(&Event::Rejected {
+                    fence: spawn.fence,
+                    started: false,
+                });
+                return;
+            }
+        };
         if !self.started_fences.insert(spawn.fence) {
             self.outgoing.push(&Event::Rejected {
                 fence: spawn.fence,
@@ -183,7 +207,13 @@ impl Supervisor {
         let fence = spawn.fence;
         let limits = spawn.limits;
         let needs_cgroup = limits.memory.is_some() || limits.processes.is_some();
-        let parents = self.cgroups.clone().filter(|_| needs_cgroup);
+        let cgroup = match &self.cgroups {
+            Some(parents) if needs_cgroup => Some(CgroupJob {
+                parents: Arc::clone(parents),
+                fence,
+            }),
+            _ => None,
+        };
         let job = Job {
             slot,
             cpu_millis: spawn.cpu_millis,
@@ -205,7 +235,7 @@ impl Supervisor {
                 fence: spawn.fence,
             }),
             awaits_released,
-            cgroup: parents.map(|parents| CgroupJob { parents, fence }),
+            cgroup,
             lock: None,
         };
         let Some(lock) = lock else {

@@ -270,11 +270,14 @@ impl Supervisor {
             process.time_limit.end_loading(now);
         }
 
-        let Some(code) = exit_code.filter(|_| !task.is_idle) else {
-            if has_loaded && let Some(due) = task.due() {
-                self.tasks.set_timer(slot, Some(due));
+        let code = match exit_code {
+            Some(code) if !task.is_idle => code,
+            _ => {
+                if has_loaded && let Some(due) = task.due() {
+                    self.tasks.set_timer(slot, Some(due));
+                }
+                return;
             }
-            return;
         };
 
         // Otherwise the next task would be blamed.
@@ -283,7 +286,10 @@ impl Supervisor {
         }
         if process.cause() != ExitCause::Natural {
             // Its helpers got the signal, too. The task ends with the process.
-            return task.resident_mut().into_iter().for_each(Resident::dismiss);
+            if let Some(resident) = task.resident_mut() {
+                resident.dismiss();
+            }
+            return;
         }
 
         // All that the task wrote is in the pipes by now.

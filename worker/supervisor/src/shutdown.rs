@@ -51,7 +51,9 @@ pub fn kill_everything(supervisor: &mut Supervisor) {
         if (is_childless() && !supervisor.spawners.is_busy()) || clock::boot_us() >= give_up_at {
             return;
         }
-        procfs::descendants().into_iter().for_each(procfs::kill);
+        for pid in procfs::descendants() {
+            procfs::kill(pid);
+        }
         std::thread::sleep(Duration::from_micros(KILL_POLL_INTERVAL_US));
     }
 }

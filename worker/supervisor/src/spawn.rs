@@ -121,23 +121,19 @@ impl SpawnContext {
         let (stdout, stdout_end) = pipe().map_err(pipe_error)?;
         let (stderr, stderr_end) = pipe().map_err(pipe_error)?;
         self.file_limit.ensure_capacity(&stderr_end);
-        let mut files = vec![self.null.as_fd(), stdout_end.as_fd(), stderr_end.as_fd()];
-        let resident = job.resident.map(|it| Resident::new(job, it).map(Box::new));
-        let resident = resident.transpose().map_err(pipe_error)?;
-        files.extend(resident.as_ref().map(|resident| resident.peer()));
-
-        // A resident process outlives its task, so only the supervisor holds the lock.
-        files.extend(
-            job.lock
-                .as_ref()
-                .filter(|_| resident.is_none())
-                .map(|lock| lock.as_fd()),
-        );
+        let resident = job
+            .resident
+            .map(|resident| Resident::new(job, resident).map(Box::new))
+            .transpose()
+            .map_err(pipe_error)?;
+        let files = self.inherited_files(job, &stdout_end, &stderr_end, resident.as_deref());
         let guard = self.start_guard(job)?;
 
         // Without it the watchdog alone enforces the limits, as while systemd restarts the daemon.
         let cgroup = job.cgroup.as_ref();
-        let cgroup = cgroup.and_then(|it| Cgroup::create(&it.parents, it.fence, job.limits).ok());
+        let cgroup = cgroup
+            .and_then(|cgroup| Cgroup::create(&cgroup.parents, cgroup.fence, job.limits).ok());
+
         let wall_us = clock::wall_us();
         let boot_us = clock::boot_us();
         let fork = server.and_then(|server| {
@@ -151,41 +147,62 @@ impl SpawnContext {
         let pid = match started {
             Ok(pid) => pid,
             Err(errno) => {
-                guard.into_iter().for_each(Guard::release);
+                if let Some(guard) = guard {
+                    guard.release();
+                }
                 return Err(spawn_error(directory, errno));
             }
         };
+        self.configure_process(job, pid, guard.as_ref());
 
+        drop((stdout_end, stderr_end));
+        let pidfd = match open_pidfd(pid) {
+            Ok(pidfd) => pidfd,
+            Err(errno) => return Err(abort_spawn(pid, fork, guard, errno)),
+        };
+        Ok(Spawned {
+            pid,
+            pidfd,
+            pipes: [stdout, stderr],
+            early_output: Default::default(),
+            guard,
+            fork,
+            resident,
+            lock: job.lock.clone(),
+            cgroup,
+            wall_us,
+            boot_us,
+        })
+    }
+
+    /// The descriptors of the new process, in the order of their numbers.
+    fn inherited_files<'a>(
+        &'a self,
+        job: &'a Job,
+        stdout: &'a OwnedFd,
+        stderr: &'a OwnedFd,
+        resident: Option<&'a Resident>,
+    ) -> Vec<BorrowedFd<'a>> {
+        let mut files = vec![self.null.as_fd(), stdout.as_fd(), stderr.as_fd()];
+        if let Some(resident) = resident {
+            // A resident process outlives its task, so only the supervisor holds the lock.
+            files.push(resident.peer());
+        } else if let Some(lock) = &job.lock {
+            files.push(lock.as_fd());
+        }
+        files
+    }
+
+    /// The settings that the supervisor makes from outside, once the process exists.
+    fn configure_process(&self, job: &Job, pid: Pid, guard: Option<&Guard>) {
         self.file_limit.restore_for(pid);
+
         let raw_pid = pid.as_raw_nonzero().get().unsigned_abs();
-        if let Some(guard) = &guard {
+        if let Some(guard) = guard {
             guard.watch(raw_pid);
         }
         if job.limits.is_best_effort {
             procfs::mark_best_effort(raw_pid);
-        }
-
-        drop((stdout_end, stderr_end));
-        match open_pidfd(pid) {
-            Ok(pidfd) => {
-                let pipes = [stdout, stderr];
-                let early_output = Default::default();
-                let lock = job.lock.clone();
-                Ok(Spawned {
-                    pid,
-                    pidfd,
-                    pipes,
-                    early_output,
-                    guard,
-                    fork,
-                    resident,
-                    lock,
-                    cgroup,
-                    wall_us,
-                    boot_us,
-                })
-            }
-            Err(errno) => Err(abort_spawn(pid, fork, guard, errno)),
         }
     }
 
@@ -322,7 +339,9 @@ fn open_pidfd(pid: Pid) -> Result<OwnedFd, Errno> {
 
 /// Kills and reaps a process whose exit could not be observed.
 pub fn abort_spawn(pid: Pid, fork: Option<Fork>, guard: Option<Guard>, errno: Errno) -> SpawnError {
-    guard.into_iter().for_each(Guard::release);
+    if let Some(guard) = guard {
+        guard.release();
+    }
     let _ = rustix::process::kill_process_group(pid, Signal::KILL);
     if fork.is_none_or(|fork| fork.wait().is_err()) {
         let _ = rustix::process::waitpid(Some(pid), WaitOptions::empty());

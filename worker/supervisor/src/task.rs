@@ -113,7 +113,12 @@ impl Task {
     pub fn start(&mut self, spawned: Spawned) -> &mut Process {
         let [stdout, stderr] = spawned.pipes;
         let is_loading = spawned.resident.is_some();
-        let meter = Meter::inheriting(spawned.fork.as_ref().map_or(0, |it| it.inherited_memory));
+        let meter = Meter::inheriting(
+            spawned
+                .fork
+                .as_ref()
+                .map_or(0, |fork| fork.inherited_memory),
+        );
         self.process.insert(Process {
             pid: spawned.pid,
             pidfd: spawned.pidfd,
@@ -169,8 +174,10 @@ impl Task {
         if !self.is_available() {
             return false;
         }
-        self.resident_mut().into_iter().for_each(Resident::dismiss);
-        for process in self.process.iter_mut() {
+        if let Some(resident) = self.resident_mut() {
+            resident.dismiss();
+        }
+        if let Some(process) = &mut self.process {
             process.kill_at = Some(kill_at);
         }
         true
@@ -206,10 +213,10 @@ impl Task {
         let process = self.process.as_ref()?;
         if process.leader_exit.is_some() {
             None
+        } else if self.is_idle {
+            process.kill_at
         } else {
-            process
-                .kill_at
-                .or(process.time_limit.expires_at().filter(|_| !self.is_idle))
+            process.kill_at.or(process.time_limit.expires_at())
         }
     }
 }

@@ -186,7 +186,7 @@ impl Supervisor {
         let process = task
             .process
             .as_ref()
-            .filter(|it| it.leader_exit().is_none())?;
+            .filter(|process| process.leader_exit().is_none())?;
         Some(Target {
             slot,
             fence: task.fence,
@@ -220,9 +220,8 @@ impl Round {
         let started_us = clock::thread_cpu_us();
         let owner_of = |pid: u32| {
             let marks = procfs::marks_of(pid);
-            let fence = marks
-                .fence
-                .filter(|_| marks.supervisor.as_ref() == Some(&self.mark));
+            let is_ours = marks.supervisor.as_ref() == Some(&self.mark);
+            let fence = if is_ours { marks.fence } else { None };
             Some((pid, procfs::stat(pid)?.group, fence))
         };
 

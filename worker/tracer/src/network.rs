@@ -65,7 +65,7 @@ impl Address {
     }
 
     pub fn is_system_socket(&self) -> bool {
-        matches!(self, Address::Path(path) if SYSTEM_SOCKETS.iter().any(|it| path.starts_with(it)))
+        matches!(self, Address::Path(path) if SYSTEM_SOCKETS.iter().any(|socket| path.starts_with(socket)))
     }
 }
 
@@ -73,13 +73,16 @@ impl Network {
     pub fn bind(&mut self, thread: Tracee, socket: i32, address: Address) {
         match address {
             Address::Internet(_) => self.bound.extend(inode_of(thread, socket)),
-            Address::Abstract(name) => _ = self.bound_abstract.insert(name),
+            Address::Abstract(name) => {
+                self.bound_abstract.insert(name);
+            }
             _ => {}
         }
     }
 
     pub fn accept(&mut self, thread: Tracee, socket: i32) {
-        self.has_accepted |= inode_of(thread, socket).is_some_and(|it| self.bound.contains(&it));
+        self.has_accepted |=
+            inode_of(thread, socket).is_some_and(|inode| self.bound.contains(&inode));
     }
 
     /// Sockets with a path are files, and not handled here.
@@ -110,13 +113,13 @@ impl Network {
             fields.get(1).is_some_and(|local| local.ends_with(&port))
                 && fields
                     .get(9)
-                    .and_then(|it| it.parse().ok())
-                    .is_some_and(|it| self.bound.contains(&it))
+                    .and_then(|inode| inode.parse().ok())
+                    .is_some_and(|inode| self.bound.contains(&inode))
         };
 
         let has_own_socket = |table: &str| {
             fs::read_to_string(thread.proc_path(table))
-                .is_ok_and(|it| it.lines().any(is_own_socket))
+                .is_ok_and(|text| text.lines().any(is_own_socket))
         };
         let is_this_host =
             || address.ip().is_loopback() || UdpSocket::bind((address.ip(), 0)).is_ok();

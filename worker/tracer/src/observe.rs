@@ -72,7 +72,7 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
         connections: report
             .connections
             .into_iter()
-            .chain(sockets.map(|it| it.to_string()))
+            .chain(sockets.map(|socket| socket.to_string()))
             .collect(),
         doubts: report.gap.into_iter().map(Doubt::NotTraced).collect(),
         values: report.values,
@@ -155,7 +155,7 @@ impl Layout {
             name == BYTECODE_DIR
                 || RUNTIME_FILES
                     .iter()
-                    .any(|it| name.as_bytes().starts_with(it.as_bytes()))
+                    .any(|prefix| name.as_bytes().starts_with(prefix.as_bytes()))
         };
 
         let is_state = self.state.as_ref().is_some_and(|state| {
@@ -254,14 +254,12 @@ impl<'a> Observer<'a> {
                 stamp,
                 is_executable,
             } if keeps_old_content || was_consumed => {
-                let size = stamp.size;
-                let is_executable = *is_executable;
                 let old = access.hash_before.map(|hash| FileState::File {
                     hash,
-                    size,
-                    is_executable,
+                    size: stamp.size,
+                    is_executable: *is_executable,
                 });
-                for old in old.iter() {
+                if let Some(old) = &old {
                     self.input(path, Observation::State(old.clone()));
                 }
 
@@ -283,8 +281,8 @@ impl<'a> Observer<'a> {
             Found::Absent => {
                 if access.is_updated {
                     self.input(path, Observation::AbsentOrEmpty);
-                } else if let Some(own) =
-                    current.state.hash().filter(|_| access.seen > Seen::Nothing)
+                } else if access.seen > Seen::Nothing
+                    && let Some(own) = current.state.hash()
                 {
                     self.input(path, Observation::AbsentOrOwn(own));
                 }
@@ -296,6 +294,10 @@ impl<'a> Observer<'a> {
             _ => {}
         }
 
+        self.record_write(path, current);
+    }
+
+    fn record_write(&mut self, path: &TracedPath, current: Current) {
         if let FileState::Link(target) = &current.state
             && self
                 .layout
@@ -398,10 +400,10 @@ impl<'a> Observer<'a> {
     fn is_recreated(&self, directory: &Path) -> bool {
         let removed = directory
             .ancestors()
-            .map_while(|it| self.accesses.get(&TracedPath::new(it)));
+            .map_while(|ancestor| self.accesses.get(&TracedPath::new(ancestor)));
         removed
             .take_while(|access| access.is_removed)
-            .any(|it| it.after == Some(Found::Directory))
+            .any(|access| access.after == Some(Found::Directory))
     }
 
     fn input(&mut self, path: &TracedPath, observed: Observation) {

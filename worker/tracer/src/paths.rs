@@ -221,13 +221,14 @@ impl Paths {
                 if mode != libc::O_WRONLY {
                     let seen = self.access(path).seen;
                     self.see(path, Seen::Content);
-                    let unread = thread.bytes_read().map(|it| Unread {
-                        thread,
-                        bytes_read: it,
-                        seen,
-                    });
-                    self.unread
-                        .extend(unread.map(|unread| (path.into(), unread)));
+                    if let Some(bytes_read) = thread.bytes_read() {
+                        let unread = Unread {
+                            thread,
+                            bytes_read,
+                            seen,
+                        };
+                        self.unread.insert(path.into(), unread);
+                    }
                 }
             }
             _ => self.see(path, Seen::Content),
@@ -302,7 +303,7 @@ impl Paths {
         let probe = self
             .probes
             .remove(&thread)
-            .filter(|it| it.is_first_sight && it.path == path);
+            .filter(|probe| probe.is_first_sight && probe.path == path);
         let access = self.access(path);
         if access.seen == Seen::Metadata && !access.is_owned() {
             match probe {
@@ -349,8 +350,9 @@ impl Paths {
     /// Prepares for the loss of what is at a path.
     fn discard(&mut self, thread: Tracee, path: &Path) -> &mut Access {
         let unread = self.unread.remove(path.as_os_str());
-        let unread =
-            unread.filter(|it| it.thread == thread && thread.bytes_read() == Some(it.bytes_read));
+        let unread = unread.filter(|unread| {
+            unread.thread == thread && thread.bytes_read() == Some(unread.bytes_read)
+        });
         let access = self.access(path);
         if let Some(unread) = unread {
             access.seen = unread.seen;
@@ -395,7 +397,7 @@ impl Paths {
         self.accesses.retain(|path, access| {
             let is_own = Path::new(path)
                 .ancestors()
-                .any(|it| own.contains(it.as_os_str()))
+                .any(|ancestor| own.contains(ancestor.as_os_str()))
                 || above.contains(&**path) && access.listing.is_none();
             if is_own || !access.is_used() {
                 return false;
@@ -461,9 +463,10 @@ fn hash_before(path: &Path, access: &mut Access) {
     if let Found::File { stamp, .. } = access.before
         && access.hash_before.is_none()
         && stamp.size <= HASHED_BEFORE_BYTES_MAX
+        && let Ok(digest) = regular_file::open(path).and_then(hash)
+        && Found::at(path) == access.before
     {
-        let digest = regular_file::open(path).and_then(hash).ok();
-        access.hash_before = digest.filter(|_| Found::at(path) == access.before);
+        access.hash_before = Some(digest);
     }
 }
 

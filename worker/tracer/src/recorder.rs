@@ -52,7 +52,7 @@ impl Recorder {
         let micros = UNIX_EPOCH
             .elapsed()
             .ok()
-            .and_then(|it| it.as_micros().try_into().ok());
+            .and_then(|elapsed| elapsed.as_micros().try_into().ok());
         let report = Report {
             started_at: micros.map(WallTime),
             ..Report::default()
@@ -71,28 +71,26 @@ impl Recorder {
 
     pub fn on_call(&mut self, thread: Tracee) {
         self.has_seen_call = true;
-        let recorded = thread.system_call().and_then(|call| {
-            match calls::by_number(call.number)
-                .filter(|_| call.architecture == filter::ARCHITECTURE)
-            {
-                Some(known) => self.record(
+        let recorded = thread
+            .system_call()
+            .and_then(|call| match calls::by_number(call.number) {
+                Some(known) if call.architecture == filter::ARCHITECTURE => self.record(
                     known,
                     Stop {
                         thread,
                         arguments: call.arguments,
                     },
                 ),
-                None => Err(io::Error::other("it was built for another architecture")),
-            }
-        });
+                _ => Err(io::Error::other("it was built for another architecture")),
+            });
         self.check(recorded);
     }
 
     pub fn on_exec(&mut self, thread: Tracee) {
         self.hints.remove(&thread);
         let mapped = thread.mapped_files().map(|files| {
-            for it in files.into_iter().filter_map(real_target) {
-                self.paths.see(&it, Seen::Content);
+            for path in files.into_iter().filter_map(real_target) {
+                self.paths.see(&path, Seen::Content);
             }
         });
         self.check(mapped);
@@ -154,40 +152,10 @@ impl Recorder {
 
         let socket = arguments[0] as c_int;
         match call {
-            Call::Open(path, flags) => {
-                let flags = open_flags(stop, flags)?;
-                let is_exclusive = flags & libc::O_CREAT != 0 && flags & libc::O_EXCL != 0;
-                let follows = flags & libc::O_NOFOLLOW == 0 && !is_exclusive;
-                let path = if follows {
-                    path
-                } else {
-                    PathArgument {
-                        follow: Follow::Never,
-                        ..path
-                    }
-                };
-                self.on_path(stop, path, |paths, path| paths.open(thread, path, flags))?;
-            }
-            Call::LookUp(argument) => {
-                let path = stop.path(argument)?;
-                match path
-                    .as_os_str()
-                    .as_bytes()
-                    .strip_prefix(ANNOUNCEMENT_PREFIX)
-                {
-                    Some(announcement) => self.announce(thread, announcement),
-                    // `fstat`, of a file that was recorded when it was opened.
-                    None if path.as_os_str().is_empty() => {}
-                    None => {
-                        let path = self.resolve(stop, argument, &path)?;
-                        for path in path {
-                            self.paths.look_up(thread, path);
-                        }
-                    }
-                }
-            }
+            Call::Open(path, flags) => self.open(stop, path, flags)?,
+            Call::LookUp(path) => self.look_up(stop, path)?,
             Call::Execute(path) => {
-                self.on_path(stop, path, |paths, it| paths.execute(thread, it))?
+                self.on_path(stop, path, |paths, path| paths.execute(thread, path))?
             }
             Call::List(path) => self.list(stop, path)?,
             Call::SetMetadata(path) => self.on_path(stop, path, Paths::update_existing)?,
@@ -198,11 +166,15 @@ impl Recorder {
                     paths.update_existing(path);
                 }
             })?,
-            Call::Create(path) => self.on_path(stop, path, |paths, it| paths.create(thread, it))?,
+            Call::Create(path) => {
+                self.on_path(stop, path, |paths, path| paths.create(thread, path))?
+            }
             Call::MakeDirectory(path) => {
                 self.on_path(stop, path, |paths, path| paths.make_directory(thread, path))?;
             }
-            Call::Remove(path) => self.on_path(stop, path, |paths, it| paths.remove(thread, it))?,
+            Call::Remove(path) => {
+                self.on_path(stop, path, |paths, path| paths.remove(thread, path))?
+            }
             Call::Rename { from, to, flags } => {
                 let flags = flags.map_or(0, |index| arguments[index] as u32);
                 self.rename(stop, [from, to], flags)?;
@@ -214,13 +186,7 @@ impl Recorder {
                 })?;
                 self.on_path(stop, to, |paths, path| paths.create(thread, path))?;
             }
-            Call::Bind => match stop.address(arguments[1], arguments[2])? {
-                Address::Path(path) => {
-                    let path = self.resolve_socket(thread, &path)?;
-                    path.inspect(|path| self.paths.create(thread, path));
-                }
-                address => self.network.bind(thread, socket, address),
-            },
+            Call::Bind => self.bind(thread, socket, stop.address(arguments[1], arguments[2])?)?,
             Call::Accept => self.network.accept(thread, socket),
             Call::Connect { address, length } => {
                 self.connect(thread, stop.address(arguments[address], arguments[length])?)?;
@@ -234,8 +200,53 @@ impl Recorder {
         Ok(())
     }
 
+    fn open(&mut self, stop: Stop, mut argument: PathArgument, flags: OpenFlags) -> io::Result<()> {
+        let flags = open_flags(stop, flags)?;
+        let is_exclusive = flags & libc::O_CREAT != 0 && flags & libc::O_EXCL != 0;
+        if is_exclusive || flags & libc::O_NOFOLLOW != 0 {
+            argument.follow = Follow::Never;
+        }
+        self.on_path(stop, argument, |paths, path| {
+            paths.open(stop.thread, path, flags);
+        })
+    }
+
+    fn look_up(&mut self, stop: Stop, argument: PathArgument) -> io::Result<()> {
+        let path = stop.path(argument)?;
+        let bytes = path.as_os_str().as_bytes();
+        if let Some(announcement) = bytes.strip_prefix(ANNOUNCEMENT_PREFIX) {
+            self.announce(stop.thread, announcement);
+            return Ok(());
+        }
+
+        // `fstat`, of a file that was recorded when it was opened.
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        if let Some(path) = self.resolve(stop, argument, &path)? {
+            self.paths.look_up(stop.thread, path);
+        }
+        Ok(())
+    }
+
+    fn bind(&mut self, thread: Tracee, socket: c_int, address: Address) -> io::Result<()> {
+        match address {
+            Address::Path(path) => {
+                if let Some(path) = self.resolve_socket(thread, &path)? {
+                    self.paths.create(thread, &path);
+                }
+            }
+            address => self.network.bind(thread, socket, address),
+        }
+        Ok(())
+    }
+
     fn take_hint(&mut self, thread: Tracee, hint: Hint) -> bool {
-        self.hints.get(&thread) == Some(&hint) && self.hints.remove(&thread).is_some()
+        let is_pending = self.hints.get(&thread) == Some(&hint);
+        if is_pending {
+            self.hints.remove(&thread);
+        }
+        is_pending
     }
 
     fn announce(&mut self, thread: Tracee, announcement: &[u8]) {
@@ -243,15 +254,23 @@ impl Recorder {
         let (subject, rest) = announcement.split_at(slash.unwrap_or(announcement.len()));
         let argument = rest.get(1..).unwrap_or_default();
         let text = || String::from_utf8_lossy(argument).into_owned();
-        let mut hint = |hint| _ = self.hints.insert(thread, hint);
+        let mut hint = |hint| {
+            self.hints.insert(thread, hint);
+        };
         match subject {
             b"ignore" => hint(Hint::IgnoreNextCall),
             b"packages" => hint(Hint::FilterNextListing(ListingFilter::PackageMetadata)),
             b"path-files" => hint(Hint::FilterNextListing(ListingFilter::PathFiles)),
-            b"value" => _ = self.report.values.insert(text()),
+            b"value" => {
+                self.report.values.insert(text());
+            }
             b"values" => self.report.saw_all_values = true,
-            b"called" => _ = self.report.called.insert(text()),
-            b"artifacts" => _ = self.report.artifacts.insert(text()),
+            b"called" => {
+                self.report.called.insert(text());
+            }
+            b"artifacts" => {
+                self.report.artifacts.insert(text());
+            }
             b"module" => self.import(thread, argument),
             b"begin" => self.report_path = Some(OsStr::from_bytes(rest).into()),
             b"own" => self.own.push(OsStr::from_bytes(rest).into()),
@@ -280,8 +299,9 @@ impl Recorder {
         argument: PathArgument,
         record: impl FnOnce(&mut Paths, &Path),
     ) -> io::Result<()> {
-        let path = self.resolve(stop, argument, &stop.path(argument)?)?;
-        path.inspect(|path| record(&mut self.paths, path));
+        if let Some(path) = self.resolve(stop, argument, &stop.path(argument)?)? {
+            record(&mut self.paths, &path);
+        }
         Ok(())
     }
 
@@ -293,7 +313,7 @@ impl Recorder {
     ) -> io::Result<Option<PathBuf>> {
         let descriptor = argument
             .directory
-            .map_or(libc::AT_FDCWD, |it| stop.arguments[it] as c_int);
+            .map_or(libc::AT_FDCWD, |index| stop.arguments[index] as c_int);
         let base = if path.is_absolute() {
             "/".into()
         } else {
@@ -326,7 +346,7 @@ impl Recorder {
     }
 
     fn rename(&mut self, stop: Stop, paths: [PathArgument; 2], flags: u32) -> io::Result<()> {
-        let [from, to] = paths.map(|it| self.resolve(stop, it, &stop.path(it)?));
+        let [from, to] = paths.map(|argument| self.resolve(stop, argument, &stop.path(argument)?));
         let (Some(from), Some(to)) = (from?, to?) else {
             return Ok(());
         };

@@ -201,7 +201,10 @@ impl Tracee {
             .flatten()
             .flatten();
         // The permissions of such a link are the mode of its descriptor.
-        let writable = links.filter(|it| it.metadata().is_ok_and(|it| it.mode() & 0o200 != 0));
+        let writable = links.filter(|link| {
+            link.metadata()
+                .is_ok_and(|metadata| metadata.mode() & 0o200 != 0)
+        });
         writable
             .filter_map(|link| fs::read_link(link.path()).ok())
             .collect()

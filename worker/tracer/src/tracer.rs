@@ -49,10 +49,11 @@ pub fn run(report: PathBuf, program: &OsStr, arguments: &[OsString]) -> io::Resu
         pid => Tracee(pid),
     };
 
-    GROUP_SIGNALS
-        .into_iter()
-        .chain([libc::SIGALRM])
-        .for_each(catch);
+    for signal in GROUP_SIGNALS {
+        catch(signal);
+    }
+    catch(libc::SIGALRM);
+
     let mut recorder = Recorder::new(report);
     match child.seize() {
         Ok(()) => notify.write_all(&[1])?,

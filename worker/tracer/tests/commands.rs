@@ -588,7 +588,7 @@ fn summary(observed: &Observed) -> String {
                 let names = listing
                     .names
                     .iter()
-                    .map(|it| it.as_os_str().to_str().unwrap());
+                    .map(|name| name.as_os_str().to_str().unwrap());
                 format!("[{}]", names.collect::<Vec<_>>().join(" "))
             }
         };

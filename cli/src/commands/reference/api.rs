@@ -39,7 +39,7 @@ pub fn page() -> Page {
     for service in pool.services() {
         let methods: Vec<_> = service
             .methods()
-            .filter(|it| access(it).allows(Role::Admin))
+            .filter(|method| access(method).allows(Role::Admin))
             .collect();
         if methods.is_empty() {
             continue;
@@ -83,8 +83,10 @@ impl Types {
                     .messages
                     .insert(message.name().into(), message.clone())
                     .is_none();
-                for field in message.fields().filter(|_| is_new) {
-                    self.add(field.kind());
+                if is_new {
+                    for field in message.fields() {
+                        self.add(field.kind());
+                    }
                 }
             }
             Kind::Enum(enumeration) => {
@@ -146,7 +148,11 @@ fn message_section(page: &mut Page, message: &MessageDescriptor) {
     }
 
     let rows = message.fields().map(|field| {
-        let oneof = field.containing_oneof().filter(|_| !is_optional(&field));
+        let oneof = if is_optional(&field) {
+            None
+        } else {
+            field.containing_oneof()
+        };
         let oneof = oneof.map(|oneof| format!("Part of the oneof `{}`.", oneof.name()));
         let description = join(
             [sentence(&comment(&file, field.path()))]

@@ -98,7 +98,7 @@ fn find<'c>(dagmar: &'c Command, path: &[&str]) -> &'c Command {
 fn subcommands(command: &Command) -> impl Iterator<Item = &str> {
     command
         .get_subcommands()
-        .filter(|it| !it.is_hide_set())
+        .filter(|subcommand| !subcommand.is_hide_set())
         .map(Command::get_name)
 }
 
@@ -114,7 +114,7 @@ fn section(page: &mut Page, dagmar: &Command, path: &[&str], level: usize) {
     let aliases = (!aliases.is_empty()).then(|| format!("Alias: {aliases}."));
     page.paragraph(&join(
         about
-            .map(|it| sentence(&it.to_string()))
+            .map(|about| sentence(&about.to_string()))
             .into_iter()
             .chain(aliases),
     ));
@@ -126,7 +126,9 @@ fn section(page: &mut Page, dagmar: &Command, path: &[&str], level: usize) {
         .collect();
     page.usage(&usage.join("\n"));
     let parent = find(dagmar, &path[..path.len() - 1]);
-    let inherited = parent.get_arguments().filter(|it| it.is_global_set());
+    let inherited = parent
+        .get_arguments()
+        .filter(|argument| argument.is_global_set());
     options(page, command, &inherited.collect::<Vec<_>>());
 }
 
@@ -134,15 +136,14 @@ fn section(page: &mut Page, dagmar: &Command, path: &[&str], level: usize) {
 fn options(page: &mut Page, command: &Command, inherited: &[&Arg]) {
     let has_file = command
         .get_arguments()
-        .any(|it| it.get_id() == config::ARGUMENT);
+        .any(|argument| argument.get_id() == config::ARGUMENT);
     let arguments = command
         .get_arguments()
-        .filter(|it| !it.is_hide_set() && !it.is_hide_long_help_set())
-        .filter(|it| !inherited.iter().any(|global| is_same(global, it)));
+        .filter(|argument| !argument.is_hide_set() && !argument.is_hide_long_help_set())
+        .filter(|argument| !inherited.iter().any(|global| is_same(global, argument)));
     let rows = arguments.map(|argument| {
-        let key = argument
-            .get_long()
-            .filter(|_| has_file && argument.get_id() != config::ARGUMENT);
+        let has_key = has_file && argument.get_id() != config::ARGUMENT;
+        let key = if has_key { argument.get_long() } else { None };
         [
             names(argument),
             code_list(key.map(|key| key.replace('-', "_"))),
@@ -158,14 +159,12 @@ fn is_same(a: &Arg, b: &Arg) -> bool {
 }
 
 fn names(argument: &Arg) -> String {
-    let values = argument
-        .get_value_names()
-        .filter(|_| argument.get_action().takes_values());
-    let values: String = values
-        .unwrap_or_default()
-        .iter()
-        .map(|it| format!(" {it}"))
-        .collect();
+    let value_names = if argument.get_action().takes_values() {
+        argument.get_value_names().unwrap_or_default()
+    } else {
+        &[]
+    };
+    let values: String = value_names.iter().map(|name| format!(" {name}")).collect();
     match (argument.get_short(), argument.get_long()) {
         (Some(short), Some(long)) => format!("`-{short}`, `--{long}{values}`"),
         (Some(short), None) => format!("`-{short}{values}`"),
@@ -191,15 +190,15 @@ fn description(argument: &Arg) -> String {
             code_list(
                 choices
                     .iter()
-                    .filter(|it| !it.is_hide_set())
-                    .map(|it| it.get_name()),
+                    .filter(|choice| !choice.is_hide_set())
+                    .map(|choice| choice.get_name()),
             ),
         );
         if !argument.is_hide_default_value_set() {
             let defaults = argument
                 .get_default_values()
                 .iter()
-                .map(|it| it.to_string_lossy());
+                .map(|default| default.to_string_lossy());
             add(
                 "Default",
                 code_list(defaults.filter(|default| !default.is_empty())),
@@ -209,7 +208,11 @@ fn description(argument: &Arg) -> String {
 
     add(
         "Environment variable",
-        code_list(argument.get_env().map(|it| it.to_string_lossy())),
+        code_list(
+            argument
+                .get_env()
+                .map(|variable| variable.to_string_lossy()),
+        ),
     );
     join(parts)
 }

@@ -46,7 +46,13 @@ pub fn page() -> Page {
         let codes = DiagnosticCode::ALL
             .iter()
             .filter(|code| code.is_warning() == is_warning);
-        let rows = codes.map(|it| [it.to_string(), escape(it.explanation()), escape(it.fix())]);
+        let rows = codes.map(|code| {
+            [
+                code.to_string(),
+                escape(code.explanation()),
+                escape(code.fix()),
+            ]
+        });
         page.table(["Code", "Meaning", "Fix"], rows);
     }
 

@@ -48,7 +48,7 @@ pub fn pipeline() -> Page {
     );
     let rows = FOREIGN_KEYS
         .iter()
-        .map(|it| [code_list(it.words()), escape(&it.located_advice())]);
+        .map(|key| [code_list(key.words()), escape(&key.located_advice())]);
     page.table(["Key", "In Dagmar"], rows);
     page
 }
@@ -82,7 +82,7 @@ fn section(page: &mut Page, table: &Keys) {
     let types = (!types.is_empty()).then(|| format!("{}.", code_list(types)));
     let base = table
         .base
-        .map(|it| format!("It also has the [common keys](#{}).", anchor(it.title)));
+        .map(|base| format!("It also has the [common keys](#{}).", anchor(base.title)));
     let description = Some(escape(table.description));
     page.paragraph(&join(
         [types, description, base, table.guide.map(see)]

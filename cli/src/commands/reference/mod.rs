@@ -63,7 +63,7 @@ fn links_within_a_page_have_exactly_one_target() {
             .text()
             .split("](#")
             .skip(1)
-            .filter_map(|it| it.split_once(')'))
+            .filter_map(|link| link.split_once(')'))
         {
             let count = anchors.iter().filter(|anchor| *anchor == target).count();
             assert_eq!(count, 1, "{name}.md#{target}");

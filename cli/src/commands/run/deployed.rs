@@ -29,10 +29,12 @@ pub fn name(arguments: &RunArguments) -> Option<&str> {
 }
 
 fn is_name(text: &str) -> bool {
-    let extension = Path::new(text).extension().and_then(|it| it.to_str());
+    let extension = Path::new(text)
+        .extension()
+        .and_then(|extension| extension.to_str());
     text != source::STDIN
         && !text.contains(['/', ':'])
-        && !extension.is_some_and(|it| FILE_EXTENSIONS.contains(&it))
+        && !extension.is_some_and(|extension| FILE_EXTENSIONS.contains(&extension))
 }
 
 /// Values by name, as `-p` takes them.
@@ -45,11 +47,10 @@ pub fn of_earlier_run(
 ) -> Result<Option<(String, Arguments)>, Error> {
     let has_source = arguments.file.is_some() || !arguments.command.is_empty();
     let is_local = session.service.shares_working_tree();
-    let Some(from) = arguments
-        .from
-        .as_ref()
-        .filter(|_| !has_source && !is_local && arguments.step.is_none())
-    else {
+    if has_source || is_local || arguments.step.is_some() {
+        return Ok(None);
+    }
+    let Some(from) = &arguments.from else {
         return Ok(None);
     };
 

@@ -81,11 +81,15 @@ pub struct ScaleArguments {
     pub scheduler_arguments: Vec<String>,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("expected 1 to 30 lowercase letters or digits")]
+struct InvalidPoolName;
+
 /// Job names must also be valid Kubernetes names.
-fn pool_name(text: &str) -> Result<String, String> {
+fn pool_name(text: &str) -> Result<String, InvalidPoolName> {
     let is_allowed = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
     if !(1..=30).contains(&text.len()) || !text.chars().all(is_allowed) {
-        return Err("expected 1 to 30 lowercase letters or digits".to_owned());
+        return Err(InvalidPoolName);
     }
     Ok(text.to_owned())
 }

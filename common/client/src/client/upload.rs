@@ -97,7 +97,10 @@ impl Upload<'_> {
         let blobs = std::thread::scope(|scope| {
             for batches in vec![batches; SENDERS] {
                 scope.spawn(move || {
-                    for batch in batches.iter().filter(|_| self.failure.get().is_none()) {
+                    for batch in batches.iter() {
+                        if self.failure.get().is_some() {
+                            continue;
+                        }
                         if let Err(error) = self.send(batch) {
                             self.failure.get_or_init(|| error);
                         }
@@ -105,13 +108,12 @@ impl Upload<'_> {
                 });
             }
 
-            let (batch, queued, queried) = Default::default();
             let mut sink = Batcher {
                 upload: self,
                 queue,
-                batch,
-                queued,
-                queried,
+                batch: Vec::new(),
+                queued: HashSet::new(),
+                queried: Vec::new(),
             };
             write(&mut sink)?;
             sink.flush()?;
@@ -226,9 +228,14 @@ impl Upload<'_> {
         let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
         let mut read_error = None;
         let produce = async {
-            for message in
-                messages.map_while(|it| it.map_err(|error| read_error = Some(error)).ok())
-            {
+            for message in messages {
+                let message = match message {
+                    Ok(message) => message,
+                    Err(error) => {
+                        read_error = Some(error);
+                        break;
+                    }
+                };
                 if sender.send(message).await.is_err() {
                     break;
                 }

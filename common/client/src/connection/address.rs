@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn clients_also_accept_urls() {
-        let normalize = |text: &str| Address::parse_target(text).map(|it| it.to_string());
+        let normalize = |text: &str| Address::parse_target(text).map(|address| address.to_string());
         for (text, expected) in [
             ("https://example.com/", "https://example.com"),
             ("https://example.com:443", "https://example.com"),

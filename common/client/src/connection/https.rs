@@ -38,7 +38,7 @@ fn config() -> Result<ClientConfig, Error> {
         return Err(loaded
             .errors
             .iter()
-            .fold(error, |error, it| error.with_detail(it.to_string())));
+            .fold(error, |error, cause| error.with_detail(cause.to_string())));
     }
 
     let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))

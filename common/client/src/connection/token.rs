@@ -116,9 +116,11 @@ pub fn no_certificate_error(address: &Address) -> Error {
 /// The value of the `authorization` header; None unless the token is visible ASCII.
 pub(super) fn bearer_header(token: &str) -> Option<HeaderValue> {
     let is_token = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-    let mut header = HeaderValue::try_from(format!("Bearer {token}"))
-        .ok()
-        .filter(|_| is_token)?;
+    if !is_token {
+        return None;
+    }
+
+    let mut header = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
     header.set_sensitive(true);
     Some(header)
 }

@@ -50,10 +50,12 @@ fn check_list(
     report: &mut Report<'_>,
 ) {
     // Inside another map, the name may refer to that map's item.
-    let declared = parameters
-        .get(name.value)
-        .filter(|_| !bound.contains(&name.value));
-    let Some(declared) = declared else { return };
+    if bound.contains(&name.value) {
+        return;
+    }
+    let Some(declared) = parameters.get(name.value) else {
+        return;
+    };
     if matches!(
         declared.kind,
         ParameterKind::List | ParameterKind::Dir | ParameterKind::Any

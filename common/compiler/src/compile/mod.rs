@@ -29,7 +29,10 @@ use crate::spec::{
 
 /// Compiles a pipeline. The graph is meaningless if any error was reported.
 pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph {
-    let (result, returned) = spec.result.map(|it| (it.value, it.reference)).unzip();
+    let (result, returned) = spec
+        .result
+        .map(|result| (result.value, result.reference))
+        .unzip();
     let mut lowering = Lowering {
         graph: Graph {
             name: spec.name,

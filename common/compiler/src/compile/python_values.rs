@@ -99,7 +99,7 @@ impl<'g> Flow<'g> {
         let declared = graph
             .parameters
             .iter()
-            .map(|it| (&it.name, Origin::default()));
+            .map(|parameter| (&parameter.name, Origin::default()));
         let initial = declared.chain(inherited.iter().map(|name| (name, python.clone())));
         let initial = initial
             .map(|(name, origin)| (name.as_str().into(), origin))
@@ -126,7 +126,10 @@ impl<'g> Flow<'g> {
     fn merged_by(&self, composite: &Composite) -> Origins {
         let mut merged = Origins::new();
         let sections = composite.sections();
-        for (name, origin) in sections.iter().flat_map(|it| &self.outputs[it.0 as usize]) {
+        for (name, origin) in sections
+            .iter()
+            .flat_map(|section| &self.outputs[section.0 as usize])
+        {
             let entry = merged.entry(name.clone()).or_default();
             entry.is_python |= origin.is_python;
             let depth = origin.depth + u32::from(composite.is_map());
@@ -149,7 +152,7 @@ impl<'g> Flow<'g> {
             let mut view = std::mem::take(&mut views[node.0 as usize]);
             if graph
                 .condition(number, node)
-                .is_some_and(|it| it.ends_section)
+                .is_some_and(|condition| condition.ends_section)
             {
                 let all = final_view.get_or_insert_with(|| {
                     let outputs = self.outputs[number.0 as usize].clone();
@@ -232,10 +235,10 @@ impl<'g> Flow<'g> {
     }
 
     fn of_arguments(&self, arguments: &[StepArgument], scope: &Scope) -> Origins {
-        let origin = |it: &StepArgument| it.source().map(|name| self.find(scope, name));
+        let origin = |argument: &StepArgument| argument.source().map(|name| self.find(scope, name));
         arguments
             .iter()
-            .map(|it| (it.name().into(), origin(it).unwrap_or_default()))
+            .map(|argument| (argument.name().into(), origin(argument).unwrap_or_default()))
             .collect()
     }
 
@@ -250,7 +253,7 @@ impl<'g> Flow<'g> {
                     }
                 }
                 Origin {
-                    is_python: given.values().any(|it| it.is_python),
+                    is_python: given.values().any(|origin| origin.is_python),
                     ..Origin::default()
                 }
             }
@@ -277,7 +280,7 @@ impl<'g> Flow<'g> {
     fn python_names_in(&mut self, scope: &Scope) -> Option<Vec<String>> {
         let visible = scope.flatten();
         self.remaining_names = self.remaining_names.checked_sub(visible.len())?;
-        let is_python = |index: &Value| self.origin(index).is_some_and(|it| it.is_python);
+        let is_python = |index: &Value| self.origin(index).is_some_and(|origin| origin.is_python);
         let names = visible.iter().filter(|(_, index)| is_python(index));
         Some(identifiers(names.map(|(name, _)| name)))
     }

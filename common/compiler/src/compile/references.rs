@@ -31,7 +31,11 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
     if steps.is_empty() || is_nested || report.is_dynamic || report.has_errors() {
         return;
     }
-    let declared: BTreeSet<&str> = graph.parameters.iter().map(|it| it.name.as_str()).collect();
+    let declared: BTreeSet<&str> = graph
+        .parameters
+        .iter()
+        .map(|parameter| parameter.name.as_str())
+        .collect();
     let returned = returned_names(graph);
     for step in steps {
         let Providers {
@@ -61,7 +65,12 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
 
             let name = sanitize(name);
             // A pipeline that declares no parameters accepts any.
-            if has_upstream || graph.parameters.iter().all(|it| it.is_implicit) {
+            if has_upstream
+                || graph
+                    .parameters
+                    .iter()
+                    .all(|parameter| parameter.is_implicit)
+            {
                 let message = format!("`{name}` is not a declared parameter or upstream output");
                 let help = "declare it under `parameters`, or under `returns` in the step that \
                             writes it";
@@ -111,7 +120,10 @@ fn returned_names(graph: &Graph) -> BTreeSet<&str> {
         .iter()
         .filter_map(|composite| composite.allowance());
     let failures = allowances.map(|allowance| allowance.failures_as.as_str());
-    returns.map(|it| it.name.as_str()).chain(failures).collect()
+    returns
+        .map(|returned| returned.name.as_str())
+        .chain(failures)
+        .collect()
 }
 
 fn providers(graph: &Graph, mut section: SectionNo, mut node: NodeNo) -> Providers<'_> {
@@ -119,7 +131,7 @@ fn providers(graph: &Graph, mut section: SectionNo, mut node: NodeNo) -> Provide
     loop {
         let ends_section = graph
             .condition(section, node)
-            .is_some_and(|it| it.ends_section);
+            .is_some_and(|condition| condition.ends_section);
         providers.has_upstream |= ends_section || graph.section(section).incoming(node) > 0;
         let Some(parent) = graph.section(section).parent() else {
             return providers;

@@ -7,6 +7,8 @@
 
 use cel::common::ast::{EntryExpr, Expr, IdedEntryExpr, IdedExpr};
 
+use super::ConditionError;
+
 /// Deeper expressions are rejected. Each operator, index, field, call and pair of brackets counts
 /// as a level.
 pub(super) const DEPTH_MAX: u16 = 100;
@@ -22,15 +24,8 @@ pub(super) fn with_stack<T>(work: impl FnOnce() -> T) -> T {
     stacker::maybe_grow(STACK_BYTES, STACK_BYTES, work)
 }
 
-pub(super) fn too_deep() -> String {
-    format!(
-        "the expression is nested more than {DEPTH_MAX} levels deep; compute the value in an \
-         earlier step"
-    )
-}
-
 /// Rejects a tree that is too deep, without recursion.
-pub(super) fn check(root: &IdedExpr) -> Result<(), String> {
+pub(super) fn check(root: &IdedExpr) -> Result<(), ConditionError> {
     let mut level = vec![root];
     for _ in 0..DEPTH_MAX {
         level = level.into_iter().flat_map(children).collect();
@@ -38,7 +33,7 @@ pub(super) fn check(root: &IdedExpr) -> Result<(), String> {
             return Ok(());
         }
     }
-    Err(too_deep())
+    Err(ConditionError::TooDeep)
 }
 
 fn children(parent: &IdedExpr) -> Vec<&IdedExpr> {
@@ -79,7 +74,7 @@ mod tests {
     use dagmar_common::scope::Scope;
 
     use super::*;
-    use crate::condition::{ConditionBindings, ConditionEvaluator, parse};
+    use crate::condition::{ConditionBindings, ConditionEvaluator, EvaluationError, parse};
 
     /// Each kind of nesting as a repeated prefix, a core, and a repeated suffix.
     const NESTINGS: [(&str, &str, &str); 20] = [
@@ -125,14 +120,18 @@ mod tests {
             for nesting in NESTINGS {
                 for levels in [usize::from(DEPTH_MAX) + 2, max_levels(nesting)] {
                     let error = parse(&nested(nesting, levels)).err();
-                    assert_eq!(error, Some(too_deep()), "{levels} of {nesting:?}");
+                    assert_eq!(
+                        error,
+                        Some(ConditionError::TooDeep),
+                        "{levels} of {nesting:?}"
+                    );
                 }
             }
             // The worst case: the longest chain inside the most brackets.
             let chain = nested(("", "1", "+1"), 1_840);
             assert_eq!(
                 parse(&nested(("{1:", &chain, "}"), 100)).err(),
-                Some(too_deep())
+                Some(ConditionError::TooDeep)
             );
         });
     }
@@ -151,7 +150,8 @@ mod tests {
                 assert!(max >= 30, "{max} of {nesting:?}");
                 let result =
                     ConditionEvaluator::default().evaluate(&nested(nesting, max), &bindings);
-                assert_ne!(result, Err(too_deep()), "{nesting:?}");
+                let too_deep = EvaluationError::Invalid(ConditionError::TooDeep);
+                assert_ne!(result, Err(too_deep), "{nesting:?}");
             }
 
             // The value is much deeper than the expression.
@@ -197,8 +197,8 @@ mod tests {
 
         let too_long = format!("'{}' != ''", "x".repeat(CONDITION_BYTES_MAX));
         assert_eq!(
-            evaluate(too_long),
-            Err("the expression is longer than 4096 bytes".to_owned())
+            evaluate(too_long).unwrap_err().to_string(),
+            "the expression is longer than 4096 bytes"
         );
     }
 }

@@ -11,11 +11,32 @@ use dagmar_common::record::NodeStatus;
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value as JsonValue;
 
-use super::{PARAMETERS, Parsed, STEPS, depth, operators, parse};
+use super::operators::Limit;
+use super::{ConditionError, PARAMETERS, Parsed, STEPS, depth, operators, parse};
 
 const PROGRAM_CACHE_SIZE: usize = 1_024;
 /// The maximum number of names in a message.
 const LISTED_NAMES_MAX: usize = 8;
+
+/// Why an expression has no result.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EvaluationError {
+    #[error(transparent)]
+    Invalid(#[from] ConditionError),
+    #[error("{0}")]
+    Limit(Limit),
+    #[error("expected true or false, found {found}")]
+    NotBoolean { found: String },
+    /// `available` is cut off one name after those that the message lists.
+    #[error("unknown parameter `{name}`; {}", describe_available(.available))]
+    UnknownParameter {
+        name: String,
+        available: Vec<Arc<str>>,
+    },
+    /// CEL's own errors hold values, which may be too deep to print or drop on the caller's stack.
+    #[error("{message}")]
+    Execution { message: String },
+}
 
 /// The variables that are visible to an expression.
 #[derive(Clone, Debug)]
@@ -73,7 +94,7 @@ impl ConditionEvaluator {
         &mut self,
         when: &str,
         bindings: &ConditionBindings<'_>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, EvaluationError> {
         let functions = self.functions.clone();
         let program = self.program(when)?;
         depth::with_stack(|| evaluate(program, bindings, &functions))
@@ -90,7 +111,7 @@ impl ConditionEvaluator {
         }
     }
 
-    fn program(&mut self, when: &str) -> Result<&Parsed, String> {
+    fn program(&mut self, when: &str) -> Result<&Parsed, ConditionError> {
         if !self.programs.contains_key(when) {
             if self.programs.len() == PROGRAM_CACHE_SIZE {
                 self.programs.clear();
@@ -105,7 +126,7 @@ fn evaluate(
     parsed: &Parsed,
     bindings: &ConditionBindings<'_>,
     functions: &Arc<Env>,
-) -> Result<bool, String> {
+) -> Result<bool, EvaluationError> {
     let references = &parsed.references;
     let mut parameters: HashMap<Key, Value> = HashMap::new();
     let mut add = |name: &str, value: &JsonValue| {
@@ -137,23 +158,33 @@ fn evaluate(
     let added = context.add_function("failure", move || has_failure);
     let added = added.and_then(|()| context.add_function("always", || true));
     let added = added.and_then(|()| operators::add_functions(&mut context));
-    let meter = added.map_err(|error| error.to_string())?;
+    let meter = added.map_err(|error| EvaluationError::Execution {
+        message: error.to_string(),
+    })?;
 
     let result = context.resolve(&parsed.expression);
     if let Some(limit) = meter.exceeded_limit() {
-        return Err(limit.to_string());
+        return Err(EvaluationError::Limit(limit));
     }
     match result {
         Ok(Value::Bool(value)) => Ok(value),
-        Ok(other) => Err(format!("expected true or false, found {}", other.type_of())),
+        Ok(other) => Err(EvaluationError::NotBoolean {
+            found: other.type_of().to_string(),
+        }),
         Err(ExecutionError::NoSuchKey(name)) if references.parameters.contains(&**name) => {
-            Err(unknown_parameter_message(&name, bindings.parameters))
+            let available = bindings.parameters.flatten().into_keys();
+            Err(EvaluationError::UnknownParameter {
+                name: name.to_string(),
+                available: available.take(LISTED_NAMES_MAX + 1).collect(),
+            })
         }
         // The functions in `operators` return user-facing messages.
         Err(ExecutionError::FunctionError { function, message }) if function.starts_with('@') => {
-            Err(message)
+            Err(EvaluationError::Execution { message })
         }
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(EvaluationError::Execution {
+            message: error.to_string(),
+        }),
     }
 }
 
@@ -168,25 +199,20 @@ fn state_name(status: NodeStatus) -> &'static str {
     }
 }
 
-fn unknown_parameter_message(name: &str, parameters: &Scope) -> String {
-    let all = parameters.flatten();
-    let mut names: Vec<String> = all
-        .keys()
+fn describe_available(parameters: &[Arc<str>]) -> String {
+    if parameters.is_empty() {
+        return "no parameters are defined".to_owned();
+    }
+
+    let mut names: Vec<String> = parameters
+        .iter()
         .take(LISTED_NAMES_MAX)
         .map(|name| format!("`{name}`"))
         .collect();
-    if all.len() > LISTED_NAMES_MAX {
+    if parameters.len() > LISTED_NAMES_MAX {
         names.push("…".to_owned());
     }
-
-    if names.is_empty() {
-        format!("unknown parameter `{name}`; no parameters are defined")
-    } else {
-        format!(
-            "unknown parameter `{name}`; available parameters: {}",
-            names.join(", ")
-        )
-    }
+    format!("available parameters: {}", names.join(", "))
 }
 
 fn to_cel_value(json: &serde_json::Value) -> Value {
@@ -245,8 +271,8 @@ mod tests {
         };
         let found = ConditionEvaluator::default().evaluate(when, &bindings);
         assert_eq!(
-            found.as_ref().map(|value| *value).map_err(String::as_str),
-            expected,
+            found.map_err(|error| error.to_string()),
+            expected.map_err(str::to_owned),
             "{when}"
         );
     }
@@ -314,8 +340,8 @@ mod tests {
 
         let result = ConditionEvaluator::default().evaluate(&bomb, &bindings);
         assert_eq!(
-            result,
-            Err("the expression exceeds the limit of 1000000 operations".to_owned())
+            result.unwrap_err().to_string(),
+            "the expression exceeds the limit of 1000000 operations"
         );
     }
 
@@ -337,8 +363,8 @@ mod tests {
             doubled(".map(x, {1: x, 2: x})"),
             repeated,
         ] {
-            let expected = "the expression would copy more than 64 MiB of values".to_owned();
-            assert_eq!(evaluate(&bomb), Err(expected), "{bomb}");
+            let expected = "the expression would copy more than 64 MiB of values";
+            assert_eq!(evaluate(&bomb).unwrap_err().to_string(), expected, "{bomb}");
         }
 
         assert_eq!(
@@ -369,7 +395,8 @@ mod tests {
                 let when = form.replace('@', costly);
                 let error = ConditionEvaluator::default()
                     .evaluate(&when, &bindings)
-                    .unwrap_err();
+                    .unwrap_err()
+                    .to_string();
                 assert!(error.contains(limit), "{when}: {error}");
             }
         }
@@ -412,8 +439,8 @@ mod tests {
             has_failure: false,
         };
         let mut conditions = ConditionEvaluator::default();
-        let successes =
-            (0..10_000).filter(|_| conditions.evaluate("params.n > 3", &bindings) == Ok(true));
-        assert_eq!(successes.count(), 10_000);
+        for _ in 0..10_000 {
+            assert_eq!(conditions.evaluate("params.n > 3", &bindings), Ok(true));
+        }
     }
 }

@@ -8,12 +8,15 @@ mod syntax;
 use std::collections::BTreeSet;
 
 use cel::common::ast::operators::INDEX;
-use cel::common::ast::{EntryExpr, Expr, IdedExpr, LiteralValue};
+use cel::common::ast::{
+    CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, LiteralValue, SelectExpr,
+};
 use cel::parser::{ParseErrors, Parser};
 use dagmar_common::error::sanitize;
 use dagmar_common::limits::CONDITION_BYTES_MAX;
 pub use depth::CONDITION_STACK_BYTES;
-pub use evaluate::{ConditionBindings, ConditionEvaluator, UsedParameters};
+pub use evaluate::{ConditionBindings, ConditionEvaluator, EvaluationError, UsedParameters};
+use syntax::SyntaxError;
 
 /// The root variables of an expression.
 const PARAMETERS: &str = "params";
@@ -51,26 +54,73 @@ pub(crate) struct Parsed {
     pub references: References,
 }
 
-/// Validates the conditions of a graph that was compiled elsewhere; reports the first invalid one.
-pub fn check_conditions<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
-    let texts: BTreeSet<&str> = texts.into_iter().collect();
-    texts.into_iter().try_for_each(|text| match parse(text) {
-        Ok(_) => Ok(()),
-        Err(reason) => Err(format!("`when: {}`: {reason}", sanitize(text))),
-    })
+/// Why a text is not a valid expression.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConditionError {
+    #[error("the expression is longer than {CONDITION_BYTES_MAX} bytes")]
+    TooLong,
+    #[error(
+        "the expression is nested more than {} levels deep; compute the value in an earlier step",
+        depth::DEPTH_MAX
+    )]
+    TooDeep,
+    #[error(transparent)]
+    Syntax(SyntaxError),
+    #[error("the expression must evaluate to true or false")]
+    NotBoolean,
+    #[error("`steps` can only be used as `steps.NAME.state`")]
+    BareSteps,
+    #[error("steps have only the field `state`; use `steps.{step}.state`")]
+    UnknownStepField { step: String },
+    #[error("unknown step state `{state}`; expected one of: {}", STATES.join(", "))]
+    UnknownState { state: String },
+    #[error("replace `{python}` with `{cel}`")]
+    PythonLiteral {
+        python: &'static str,
+        cel: &'static str,
+    },
+    #[error("replace `{function}` with `{function}()`")]
+    NotCalled { function: String },
+    #[error(
+        "unknown function `{name}()`; use `failure()` or `always()`, or omit `when` to run after \
+         success"
+    )]
+    UnknownFunction { name: String },
+    #[error("unknown name `{name}`; for a parameter, use `params.{name}`")]
+    UnknownName { name: String },
 }
 
-pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
+/// A condition of a graph that is not a valid expression.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`when: {}`: {reason}", sanitize(.text))]
+pub struct InvalidCondition {
+    pub text: String,
+    pub reason: ConditionError,
+}
+
+/// Validates the conditions of a graph that was compiled elsewhere; reports the first invalid one.
+pub fn check_conditions<'a>(
+    texts: impl IntoIterator<Item = &'a str>,
+) -> Result<(), InvalidCondition> {
+    let texts: BTreeSet<&str> = texts.into_iter().collect();
+    for text in texts {
+        parse(text).map_err(|reason| InvalidCondition {
+            text: text.to_owned(),
+            reason,
+        })?;
+    }
+    Ok(())
+}
+
+pub(crate) fn parse(text: &str) -> Result<Parsed, ConditionError> {
     if text.len() > CONDITION_BYTES_MAX {
-        return Err(format!(
-            "the expression is longer than {CONDITION_BYTES_MAX} bytes"
-        ));
+        return Err(ConditionError::TooLong);
     }
     depth::with_stack(|| {
         let parser = Parser::new().max_recursion_depth(depth::DEPTH_MAX);
         let expression = parser
             .parse(text)
-            .map_err(|errors| describe_errors(text, &errors))?;
+            .map_err(|errors| explain_errors(text, &errors))?;
         depth::check(&expression)?;
         let mut collector = ReferenceCollector {
             references: References::default(),
@@ -79,9 +129,7 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
         collector.walk(&expression)?;
         match &expression.expr {
             Expr::Literal(LiteralValue::Boolean(_)) => {}
-            Expr::Literal(_) => {
-                return Err("the expression must evaluate to true or false".to_owned());
-            }
+            Expr::Literal(_) => return Err(ConditionError::NotBoolean),
             _ => {}
         }
 
@@ -92,24 +140,19 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
     })
 }
 
-fn describe_errors(text: &str, errors: &ParseErrors) -> String {
+fn explain_errors(text: &str, errors: &ParseErrors) -> ConditionError {
     // The parser has no type for this error. Only the wording of our message depends on the text.
     if errors
         .errors
         .iter()
         .any(|error| error.msg.contains("Recursion limit"))
     {
-        return depth::too_deep();
+        return ConditionError::TooDeep;
     }
 
     let positions = errors.errors.iter().map(|error| error.pos);
-    syntax::describe_error(
-        text,
-        positions
-            .filter(|position| position.0 > 0)
-            .min()
-            .unwrap_or((1, 1)),
-    )
+    let first = positions.filter(|position| position.0 > 0).min();
+    ConditionError::Syntax(syntax::explain_error(text, first.unwrap_or((1, 1))))
 }
 
 struct ReferenceCollector<'a> {
@@ -119,52 +162,18 @@ struct ReferenceCollector<'a> {
 }
 
 impl<'a> ReferenceCollector<'a> {
-    fn walk(&mut self, expression: &'a IdedExpr) -> Result<(), String> {
+    fn walk(&mut self, expression: &'a IdedExpr) -> Result<(), ConditionError> {
         match &expression.expr {
             Expr::Unspecified | Expr::Literal(_) => Ok(()),
             Expr::Ident(name) => self.visit_identifier(name),
             Expr::Select(select) => match member(expression) {
-                Some((PARAMETERS, name)) => {
-                    self.references.parameters.insert(name.to_owned());
-                    Ok(())
-                }
-                Some((STEPS, name)) => Err(only_states_message(name)),
-                _ if select.field == "state" && !select.test => match member(&select.operand) {
-                    Some((STEPS, name)) => {
-                        self.references.steps.insert(name.to_owned());
-                        Ok(())
-                    }
-                    _ => self.walk(&select.operand),
-                },
-                _ => self.walk(&select.operand),
+                Some((base, name)) => self.visit_member(base, name),
+                None => self.walk_select(select),
             },
-            Expr::Call(call) => {
-                match member(expression) {
-                    Some((PARAMETERS, name)) => {
-                        self.references.parameters.insert(name.to_owned());
-                        return Ok(());
-                    }
-                    Some((STEPS, name)) => return Err(only_states_message(name)),
-                    _ => {}
-                }
-
-                let is_plain = call.target.is_none() && call.args.is_empty();
-                if is_plain && !["failure", "always"].contains(&&*call.func_name) {
-                    return Err(unknown_function_message(&call.func_name));
-                }
-                if ["_==_", "_!=_"].contains(&&*call.func_name) {
-                    check_state(&call.args)?;
-                }
-
-                self.references.calls_failure |= is_plain && call.func_name == "failure";
-                self.references.calls_always |= is_plain && call.func_name == "always";
-                call.target
-                    .iter()
-                    .try_for_each(|target| self.walk(target))?;
-                call.args
-                    .iter()
-                    .try_for_each(|argument| self.walk(argument))
-            }
+            Expr::Call(call) => match member(expression) {
+                Some((base, name)) => self.visit_member(base, name),
+                None => self.walk_call(call),
+            },
             Expr::List(list) => list
                 .elements
                 .iter()
@@ -177,26 +186,69 @@ impl<'a> ReferenceCollector<'a> {
                 .entries
                 .iter()
                 .try_for_each(|entry| self.walk_entry(&entry.expr)),
-            Expr::Comprehension(comprehension) => {
-                self.walk(&comprehension.iter_range)?;
-                self.walk(&comprehension.accu_init)?;
-                let outer_len = self.bound.len();
-                self.bound
-                    .extend([comprehension.iter_var.as_str(), &comprehension.accu_var]);
-                self.bound.extend(comprehension.iter_var2.as_deref());
-                let inside = [
-                    &comprehension.loop_cond,
-                    &comprehension.loop_step,
-                    &comprehension.result,
-                ];
-                let walked = inside.into_iter().try_for_each(|part| self.walk(part));
-                self.bound.truncate(outer_len);
-                walked
-            }
+            Expr::Comprehension(comprehension) => self.walk_comprehension(comprehension),
         }
     }
 
-    fn walk_entry(&mut self, entry: &'a EntryExpr) -> Result<(), String> {
+    fn walk_select(&mut self, select: &'a SelectExpr) -> Result<(), ConditionError> {
+        if select.field == "state"
+            && !select.test
+            && let Some((STEPS, name)) = member(&select.operand)
+        {
+            self.references.steps.insert(name.to_owned());
+            return Ok(());
+        }
+        self.walk(&select.operand)
+    }
+
+    fn walk_call(&mut self, call: &'a CallExpr) -> Result<(), ConditionError> {
+        let function = call.func_name.as_str();
+        if call.target.is_none() && call.args.is_empty() {
+            match function {
+                "failure" => self.references.calls_failure = true,
+                "always" => self.references.calls_always = true,
+                _ => {
+                    let name = function.to_owned();
+                    return Err(ConditionError::UnknownFunction { name });
+                }
+            }
+        }
+        if matches!(function, "_==_" | "_!=_") {
+            check_state(&call.args)?;
+        }
+
+        if let Some(target) = &call.target {
+            self.walk(target)?;
+        }
+        for argument in &call.args {
+            self.walk(argument)?;
+        }
+        Ok(())
+    }
+
+    fn walk_comprehension(
+        &mut self,
+        comprehension: &'a ComprehensionExpr,
+    ) -> Result<(), ConditionError> {
+        self.walk(&comprehension.iter_range)?;
+        self.walk(&comprehension.accu_init)?;
+
+        let outer_len = self.bound.len();
+        self.bound.push(comprehension.iter_var.as_str());
+        self.bound.push(comprehension.accu_var.as_str());
+        self.bound.extend(comprehension.iter_var2.as_deref());
+
+        let inside = [
+            &comprehension.loop_cond,
+            &comprehension.loop_step,
+            &comprehension.result,
+        ];
+        let walked = inside.into_iter().try_for_each(|part| self.walk(part));
+        self.bound.truncate(outer_len);
+        walked
+    }
+
+    fn walk_entry(&mut self, entry: &'a EntryExpr) -> Result<(), ConditionError> {
         match entry {
             EntryExpr::StructField(field) => self.walk(&field.value),
             EntryExpr::MapEntry(entry) => {
@@ -206,32 +258,36 @@ impl<'a> ReferenceCollector<'a> {
         }
     }
 
-    fn visit_identifier(&mut self, name: &str) -> Result<(), String> {
+    fn visit_member(&mut self, base: &str, name: &str) -> Result<(), ConditionError> {
+        if base == STEPS {
+            let step = name.to_owned();
+            return Err(ConditionError::UnknownStepField { step });
+        }
+        self.references.parameters.insert(name.to_owned());
+        Ok(())
+    }
+
+    fn visit_identifier(&mut self, name: &str) -> Result<(), ConditionError> {
         if name.starts_with('@') || self.bound.contains(&name) || TYPES.contains(&name) {
             return Ok(());
         }
-        match name {
-            PARAMETERS => {
-                self.references.uses_all_parameters = true;
-                Ok(())
-            }
-            STEPS => Err("`steps` can only be used as `steps.NAME.state`".to_owned()),
-            "True" | "False" => Err(format!("replace `{name}` with `{}`", name.to_lowercase())),
-            "None" => Err("replace `None` with `null`".to_owned()),
-            "success" => Err(unknown_function_message(name)),
-            "always" | "failure" => Err(format!("replace `{name}` with `{name}()`")),
-            _ => Err(format!(
-                "unknown name `{name}`; for a parameter, use `params.{name}`"
-            )),
+        if name == PARAMETERS {
+            self.references.uses_all_parameters = true;
+            return Ok(());
         }
-    }
-}
 
-fn unknown_function_message(name: &str) -> String {
-    format!(
-        "unknown function `{name}()`; use `failure()` or `always()`, or omit `when` to run after \
-         success"
-    )
+        let literal = |python, cel| ConditionError::PythonLiteral { python, cel };
+        let name = name.to_owned();
+        Err(match name.as_str() {
+            STEPS => ConditionError::BareSteps,
+            "True" => literal("True", "true"),
+            "False" => literal("False", "false"),
+            "None" => literal("None", "null"),
+            "success" => ConditionError::UnknownFunction { name },
+            "always" | "failure" => ConditionError::NotCalled { function: name },
+            _ => ConditionError::UnknownName { name },
+        })
+    }
 }
 
 /// The base and the name of `base.name` and `base["name"]`.
@@ -255,7 +311,7 @@ fn member(expression: &IdedExpr) -> Option<(&str, &str)> {
 }
 
 /// Rejects a comparison with a state that no step can have.
-fn check_state(sides: &[IdedExpr]) -> Result<(), String> {
+fn check_state(sides: &[IdedExpr]) -> Result<(), ConditionError> {
     let is_state = |side: &IdedExpr| match &side.expr {
         Expr::Select(select) => {
             select.field == "state" && matches!(member(&select.operand), Some((STEPS, _)))
@@ -267,22 +323,13 @@ fn check_state(sides: &[IdedExpr]) -> Result<(), String> {
         Expr::Literal(LiteralValue::String(text)) => Some(text.inner().to_owned()),
         _ => None,
     };
-    let state = sides
-        .iter()
-        .any(is_state)
-        .then(|| sides.iter().find_map(text))
-        .flatten();
-    match state.filter(|state| !STATES.contains(&&**state)) {
-        Some(state) => Err(format!(
-            "unknown step state `{state}`; expected one of: {}",
-            STATES.join(", ")
-        )),
-        None => Ok(()),
+    if sides.iter().any(is_state)
+        && let Some(state) = sides.iter().find_map(text)
+        && !STATES.contains(&state.as_str())
+    {
+        return Err(ConditionError::UnknownState { state });
     }
-}
-
-fn only_states_message(name: &str) -> String {
-    format!("steps have only the field `state`; use `steps.{name}.state`")
+    Ok(())
 }
 
 #[cfg(test)]
@@ -292,7 +339,7 @@ mod tests {
     #[track_caller]
     fn check(text: &str, expected: &str) {
         let found = match parse(text) {
-            Err(error) => error,
+            Err(error) => error.to_string(),
             Ok(Parsed { references, .. }) => {
                 let steps = references.steps.iter().map(|name| format!("step {name}"));
                 let names = references

@@ -46,8 +46,8 @@ const MATCHES: &str = "@matches";
 /// One compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;
 
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Limit {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
     Operations,
     Copies,
     Regex,
@@ -213,10 +213,8 @@ fn replace(expression: &mut IdedExpr) {
         Expr::Call(call) => {
             let is_operator =
                 |(operator, ..): &&(&str, &str, Function)| call.func_name == *operator;
-            if let Some((_, name, _)) = OPERATORS
-                .iter()
-                .find(is_operator)
-                .filter(|_| !appends_to_accumulator(call))
+            if let Some((_, name, _)) = OPERATORS.iter().find(is_operator)
+                && !appends_to_accumulator(call)
             {
                 call.func_name = (*name).to_owned();
             }
@@ -232,28 +230,31 @@ fn replace(expression: &mut IdedExpr) {
             for target in call.target.iter_mut() {
                 replace(target);
             }
-            call.args.iter_mut().for_each(replace);
+            for argument in &mut call.args {
+                replace(argument);
+            }
         }
-        Expr::List(list) => list.elements.iter_mut().for_each(replace_copied),
-        Expr::Map(map) => map
-            .entries
-            .iter_mut()
-            .for_each(|entry| replace_in(&mut entry.expr)),
+        Expr::List(list) => {
+            for element in &mut list.elements {
+                replace_copied(element);
+            }
+        }
+        Expr::Map(map) => {
+            for entry in &mut map.entries {
+                replace_in(&mut entry.expr);
+            }
+        }
         Expr::Struct(fields) => {
             for entry in fields.entries.iter_mut() {
                 replace_in(&mut entry.expr);
             }
         }
         Expr::Comprehension(comprehension) => {
-            let parts = [
-                &mut comprehension.iter_range,
-                &mut comprehension.accu_init,
-                &mut comprehension.loop_cond,
-            ];
-            parts.into_iter().for_each(replace);
-            [&mut comprehension.loop_step, &mut comprehension.result]
-                .into_iter()
-                .for_each(replace);
+            replace(&mut comprehension.iter_range);
+            replace(&mut comprehension.accu_init);
+            replace(&mut comprehension.loop_cond);
+            replace(&mut comprehension.loop_step);
+            replace(&mut comprehension.result);
             wrap(&mut comprehension.iter_range, EACH);
         }
     }

@@ -14,8 +14,26 @@ const CEL_EQUIVALENTS: [(&str, &str); 7] = [
 /// The maximum number of characters that a message quotes from an expression.
 const QUOTED_CHARS_MAX: usize = 30;
 
+/// The likely cause of a syntax error.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SyntaxError {
+    #[error("replace `{word}` with `{operator}`")]
+    ForeignOperator {
+        word: &'static str,
+        operator: &'static str,
+    },
+    #[error("unterminated string")]
+    UnterminatedString,
+    #[error("syntax error at `{excerpt}`")]
+    Unexpected { excerpt: String },
+    #[error("unclosed bracket")]
+    UnclosedBracket,
+    #[error("unexpected end of expression")]
+    UnexpectedEnd,
+}
+
 /// Explains a syntax error at the given 1-based line and column.
-pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> String {
+pub(super) fn explain_error(text: &str, (line, column): (isize, isize)) -> SyntaxError {
     let before: usize = text
         .split_inclusive('\n')
         .take(line as usize - 1)
@@ -31,25 +49,25 @@ pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> Stri
         parsed.split_whitespace().next_back().unwrap_or_default(),
     ];
     if let Some((word, operator)) = CEL_EQUIVALENTS
-        .iter()
+        .into_iter()
         .find(|(word, _)| adjacent_words.contains(word))
     {
-        return format!("replace `{word}` with `{operator}`");
+        return SyntaxError::ForeignOperator { word, operator };
     }
 
     if rest.starts_with(['\'', '"']) {
-        return "unterminated string".to_owned();
+        return SyntaxError::UnterminatedString;
     }
     if !rest.is_empty() {
         let excerpt: String = rest.chars().take(QUOTED_CHARS_MAX).collect();
-        return format!("syntax error at `{excerpt}`");
+        return SyntaxError::Unexpected { excerpt };
     }
 
     let count = |symbols: [char; 3]| text.matches(symbols).count();
     if count(['(', '[', '{']) > count([')', ']', '}']) {
-        "unclosed bracket".to_owned()
+        SyntaxError::UnclosedBracket
     } else {
-        "unexpected end of expression".to_owned()
+        SyntaxError::UnexpectedEnd
     }
 }
 
@@ -67,7 +85,8 @@ mod tests {
     #[test]
     fn syntax_errors_have_readable_messages() {
         let check = |text: &str, expected: &str| {
-            assert_eq!(parse(text).err().as_deref(), Some(expected), "{text}");
+            let message = parse(text).err().map(|error| error.to_string());
+            assert_eq!(message.as_deref(), Some(expected), "{text}");
         };
         check("params.n >", "unexpected end of expression");
         check("(params.n > 3", "unclosed bracket");

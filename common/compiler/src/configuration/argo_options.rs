@@ -12,7 +12,6 @@ use super::services::Service;
 use crate::diagnostic::{DiagnosticCode, Report};
 use crate::spec::field_reader::{Field, Fields};
 use crate::spec::key_tables;
-use crate::yaml::Map;
 
 /// The default output file, as in Magnus.
 const OUTPUT_FILE: &str = "argo-pipeline.yaml";
@@ -115,33 +114,8 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     // Magnus uses 0 for no limit, but Argo would then start no pods.
     spec.retain(|field, value| field != "parallelism" || *value != 0);
     let container = read_members(&get, &CONTAINER, report);
-    let overrides = get("overrides").and_then(|field| field.map(report));
-    let overrides = overrides
-        .into_iter()
-        .flat_map(Map::iter)
-        .filter_map(|(key, value)| {
-            let entry = Field { key, value };
-            if entry.is_empty() {
-                return Some((key.value.to_owned(), Override::default()));
-            }
-            let fields = Fields::read(
-                entry.map(report)?,
-                key_tables::ARGO_OVERRIDE,
-                "an override",
-                report,
-            );
-            let get = |name: &str| fields.non_empty(name);
-            let template = read_members(&get, &OVERRIDE_TEMPLATE, report);
-            let container = read_members(&get, &OVERRIDE_CONTAINER, report);
-            Some((
-                key.value.to_owned(),
-                Override {
-                    template,
-                    container,
-                },
-            ))
-        });
-    let overrides = overrides.collect();
+
+    let overrides = read_overrides(get("overrides"), report);
     let secrets = read_rows(get("secrets_from_k8s"), key_tables::ARGO_SECRET, report).into_iter();
     let secrets = secrets
         .map(|[variable, name, key]| Secret {
@@ -166,6 +140,33 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
         secrets,
         claims,
         overrides,
+    })
+}
+
+fn read_overrides(field: Option<Field<'_>>, report: &mut Report<'_>) -> BTreeMap<String, Override> {
+    let mut overrides = BTreeMap::new();
+    let Some(map) = field.and_then(|field| field.map(report)) else {
+        return overrides;
+    };
+    for (key, value) in map.iter() {
+        if let Some(settings) = read_override(Field { key, value }, report) {
+            overrides.insert(key.value.to_owned(), settings);
+        }
+    }
+    overrides
+}
+
+fn read_override(entry: Field<'_>, report: &mut Report<'_>) -> Option<Override> {
+    if entry.is_empty() {
+        return Some(Override::default());
+    }
+
+    let map = entry.map(report)?;
+    let fields = Fields::read(map, key_tables::ARGO_OVERRIDE, "an override", report);
+    let get = |name: &str| fields.non_empty(name);
+    Some(Override {
+        template: read_members(&get, &OVERRIDE_TEMPLATE, report),
+        container: read_members(&get, &OVERRIDE_CONTAINER, report),
     })
 }
 

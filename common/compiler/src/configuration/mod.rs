@@ -244,7 +244,23 @@ impl Configuration {
 
     /// Each service with a one-sentence description.
     pub fn explain(&self) -> Vec<(&'static str, String)> {
-        let executor = match &self.executor {
+        let run_log = explain_store(self.run_log_store.as_ref(), ".dagmar", "RUN.json");
+        let notifier = match &self.notifier {
+            None => "none".to_owned(),
+            Some(notifier) => notifier.explain(),
+        };
+        vec![
+            ("executor", self.explain_executor()),
+            ("run log", run_log),
+            ("catalog", self.explain_catalog()),
+            ("secrets", self.explain_secrets()),
+            ("metrics", self.explain_metrics()),
+            ("notifier", notifier),
+        ]
+    }
+
+    fn explain_executor(&self) -> String {
+        match &self.executor {
             None => "steps run as processes, in parallel up to the number of CPUs".to_owned(),
             Some(Executor::Local(LocalSettings {
                 containers: Some(containers),
@@ -280,38 +296,20 @@ impl Configuration {
                 let names: Vec<_> = patches.keys().map(|name| format!("`{name}`")).collect();
                 format!("mocked: only patched steps run ({})", names.join(", "))
             }
-        };
+        }
+    }
 
-        let copies = |store: &Option<Store>, primary: &str, path: &str| {
-            let copy = store
-                .as_ref()
-                .and_then(|store| match (&store.target, &store.location) {
-                    (Some(ServiceAddress::Name(name)), _) => {
-                        Some(format!("a copy in the cluster's store `{name}`"))
-                    }
-                    (Some(ServiceAddress::Url(url)), _) => Some(format!("tables in {url}")),
-                    (Some(ServiceAddress::UrlVariable(name)), _) => {
-                        Some(format!("tables in the database whose URL is in `{name}`"))
-                    }
-                    (Some(ServiceAddress::Plugin(plugin)), _) => {
-                        Some(format!("a copy sent to {plugin}"))
-                    }
-                    (None, folder) => folder.as_ref().map(|dir| format!("a copy in {dir}/{path}")),
-                });
-            copy.map_or_else(
-                || primary.to_owned(),
-                |copy| format!("{primary}, and {copy}"),
-            )
-        };
-
-        let catalog = match &self.catalog {
+    fn explain_catalog(&self) -> String {
+        match &self.catalog {
             Some(store) if store.kind == DO_NOTHING => {
                 "do-nothing: files are not copied, only their hashes are recorded".to_owned()
             }
-            catalog => copies(catalog, ".dagmar/catalog", "RUN/PATH"),
-        };
+            catalog => explain_store(catalog.as_ref(), ".dagmar/catalog", "RUN/PATH"),
+        }
+    }
 
-        let secrets = match &self.secrets {
+    fn explain_secrets(&self) -> String {
+        match &self.secrets {
             None => "as set in the pipeline, otherwise in environment variables".to_owned(),
             Some(SecretSource::Environment { prefix, suffix }) => {
                 format!("in environment variables `{prefix}NAME{suffix}`")
@@ -326,33 +324,42 @@ impl Configuration {
                 format!("from the plugin {}", plugin.binary_name())
             }
             Some(SecretSource::Aws { .. }) => "in AWS Secrets Manager".to_owned(),
-        };
+        }
+    }
 
-        let metrics = match &self.tracker {
+    fn explain_metrics(&self) -> String {
+        match &self.tracker {
             Some(Tracker::Named(name)) => format!("in the run log and the tracker `{name}`"),
             Some(Tracker::Server { url, .. }) => format!("in the run log and at {url}"),
             None => "in the run log".to_owned(),
-        };
+        }
+    }
+}
 
-        let notifications = match &self.notifier {
-            None => "none".to_owned(),
-            Some(notifier) => notifier.explain(),
-        };
-        vec![
-            ("executor", executor),
-            (
-                "run log",
-                copies(&self.run_log_store, ".dagmar", "RUN.json"),
-            ),
-            ("catalog", catalog),
-            ("secrets", secrets),
-            ("metrics", metrics),
-            ("notifier", notifications),
-        ]
+fn explain_store(store: Option<&Store>, primary: &str, path: &str) -> String {
+    match store.and_then(|store| store.explain_copy(path)) {
+        Some(copy) => format!("{primary}, and {copy}"),
+        None => primary.to_owned(),
     }
 }
 
 impl Store {
+    /// `path` is the layout of the copy in a directory.
+    fn explain_copy(&self, path: &str) -> Option<String> {
+        Some(match &self.target {
+            Some(ServiceAddress::Name(name)) => format!("a copy in the cluster's store `{name}`"),
+            Some(ServiceAddress::Url(url)) => format!("tables in {url}"),
+            Some(ServiceAddress::UrlVariable(name)) => {
+                format!("tables in the database whose URL is in `{name}`")
+            }
+            Some(ServiceAddress::Plugin(plugin)) => format!("a copy sent to {plugin}"),
+            None => {
+                let dir = self.location.as_ref()?;
+                format!("a copy in {dir}/{path}")
+            }
+        })
+    }
+
     fn to_config(&self) -> StoreConfig {
         StoreConfig {
             kind: self.kind.clone(),

@@ -13,7 +13,7 @@ use crate::source::Spanned;
 use crate::spec::field_reader::{Field, Fields};
 use crate::spec::{key_tables, plugin, returns, secrets};
 use crate::suggest::did_you_mean;
-use crate::yaml::{self, Map, View};
+use crate::yaml::{self, Map, View, Yaml};
 
 /// Unsupported service types, each with its replacement in Dagmar.
 const REPLACED_TYPES: [(&[&str], &str); 4] = [
@@ -60,28 +60,9 @@ pub(super) fn read(
         return;
     };
     tree.rewrite(|text| substitute(text, variables));
-    let root = tree.root();
-    let mut map = match root.view() {
-        View::Map(map) => map,
-        View::Scalar(scalar) if scalar.is_null() => return,
-        View::Invalid => return,
-        View::List(_) | View::Scalar(_) => {
-            let message = format!("a configuration must be a mapping, found {}", root.kind());
-            let help = "for example, `catalog: {type: file-system}`";
-            report
-                .error(DiagnosticCode::WrongType, root.span(), message)
-                .help(help);
-            return;
-        }
+    let Some(map) = find_services(tree.root(), report) else {
+        return;
     };
-
-    // `magnus-config.yaml` has its services under this key.
-    if let Some((key, value)) = map.get("defaults") {
-        let Some(defaults) = Field { key, value }.map(report) else {
-            return;
-        };
-        map = defaults;
-    }
 
     let fields = Fields::read(map, key_tables::CONFIGURATION, "a configuration", report);
     let service = |names: &[&str], report: &mut Report<'_>| {
@@ -128,6 +109,29 @@ pub(super) fn read(
     }
     if let Some(found) = service(&["pickler"], report) {
         found.check_kind(&["pickle"], report);
+    }
+}
+
+/// The mapping that has the services; None if the file is empty or invalid.
+fn find_services<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Map<'t>> {
+    let map = match root.view() {
+        View::Map(map) => map,
+        View::Scalar(scalar) if scalar.is_null() => return None,
+        View::Invalid => return None,
+        View::List(_) | View::Scalar(_) => {
+            let message = format!("a configuration must be a mapping, found {}", root.kind());
+            let help = "for example, `catalog: {type: file-system}`";
+            report
+                .error(DiagnosticCode::WrongType, root.span(), message)
+                .help(help);
+            return None;
+        }
+    };
+
+    // `magnus-config.yaml` has its services under this key.
+    match map.get("defaults") {
+        Some((key, value)) => Field { key, value }.map(report),
+        None => Some(map),
     }
 }
 

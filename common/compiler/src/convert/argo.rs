@@ -201,7 +201,7 @@ fn collect_unsupported(
         let path = format!("{path}.{}", key.value);
         let entry = group.unwrap_or(key.span.start as usize);
         let is_group = GROUPS.iter().any(|name| is_same_option(name, key.value));
-        if let Some(inner) = value.as_map().filter(|_| is_group) {
+        if is_group && let Some(inner) = value.as_map() {
             collect_unsupported(inner, &path, Some(entry), found);
         } else if group.is_some()
             || REPLACED
@@ -269,8 +269,12 @@ fn options(root: Yaml<'_>) -> Option<Map<'_>> {
 
 /// The edits that move an option up and remove the mappings left empty.
 fn move_option(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec<Edit>> {
+    if options.get(new).is_some() {
+        return None;
+    }
+
     let mut names = old.split('.');
-    let top = option(options, names.next()?).filter(|_| options.get(new).is_none())?;
+    let top = option(options, names.next()?)?;
     let mut removed = top;
     let mut last = top;
     for name in names {

@@ -233,7 +233,11 @@ pub fn walk<'t>(node: Yaml<'t>, visit: &mut impl FnMut(Map<'t>)) {
                 walk(value, visit);
             }
         }
-        View::List(list) => list.iter().for_each(|item| walk(item, visit)),
+        View::List(list) => {
+            for item in list.iter() {
+                walk(item, visit);
+            }
+        }
         View::Scalar(_) | View::Invalid => {}
     }
 }
@@ -320,10 +324,13 @@ fn add_python_command_type(text: &str, root: Map<'_>) -> Vec<Edit> {
 }
 
 fn unwrap_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
-    let others = root
+    let has_other_keys = root
         .iter()
         .any(|(key, _)| !["dag", "parameters"].contains(&key.value));
-    let Some((key, dag)) = root.get("dag").filter(|_| !others) else {
+    if has_other_keys {
+        return Vec::new();
+    }
+    let Some((key, dag)) = root.get("dag") else {
         return Vec::new();
     };
     let first = dag.as_map().and_then(|dag| dag.iter().next());

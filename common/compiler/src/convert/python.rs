@@ -13,82 +13,125 @@ const LEGACY_PACKAGES: [&str; 2] = ["magnus", "runnable"];
 const PLUGINS: &str = "extensions";
 const BYTE_ORDER_MARK: &str = "\u{feff}";
 
+/// A use of the old packages that cannot be converted.
+#[derive(Debug, thiserror::Error)]
+enum Unresolved {
+    #[error(
+        "`{module}` has no equivalent in `dagmar` (ignore this if the module is not from runnable)"
+    )]
+    Plugin { module: String },
+    #[error("`{module}` is not part of the public API and has no equivalent in `dagmar`")]
+    PrivateModule { module: String },
+    #[error("`dagmar` does not provide `{}`", .names.join("`, `"))]
+    UnknownNames { names: Vec<String> },
+}
+
 /// Converts the imports of a Python file.
 pub fn convert_python(text: &str) -> Conversion {
-    let mut conversion = Conversion::default();
-    let mut edits = Vec::new();
-    let mut at = 0;
-    let mut lines = Vec::new();
     let code = blank_non_code(text);
+    let mut rewriter = ImportRewriter {
+        text,
+        code: &code,
+        packages: Vec::new(),
+        edits: Vec::new(),
+    };
 
-    // The names to which the old package is bound.
-    let mut packages = Vec::new();
+    let mut conversion = Conversion::default();
+    let mut changed_lines = Vec::new();
+    let mut line_start = 0;
     for (number, line) in (1..).zip(code.split_inclusive('\n')) {
-        let start = at + line.len() - line.trim_start().len();
-        at += line.len();
-        let edits_before = edits.len();
-        let mut add_unresolved = |text| {
+        let edits_before = rewriter.edits.len();
+        for unresolved in rewriter.convert_line(line, line_start) {
             conversion.unresolved.push(ConversionNote {
                 lines: vec![number],
-                text,
-            })
-        };
+                text: unresolved.to_string(),
+            });
+        }
+        if rewriter.edits.len() > edits_before {
+            changed_lines.push(number);
+        }
+        line_start += line.len();
+    }
 
+    if !rewriter.edits.is_empty() {
+        conversion.translated.push(ConversionNote {
+            lines: changed_lines,
+            text: "changed imports to `dagmar`".to_owned(),
+        });
+    }
+    conversion.text = apply(text, rewriter.edits);
+    conversion
+}
+
+struct ImportRewriter<'a> {
+    text: &'a str,
+    /// The result of [`blank_non_code`].
+    code: &'a str,
+    /// The names to which the old package is bound.
+    packages: Vec<&'a str>,
+    edits: Vec<Edit>,
+}
+
+impl<'a> ImportRewriter<'a> {
+    fn convert_line(&mut self, line: &'a str, line_start: usize) -> Vec<Unresolved> {
+        let start = line_start + line.len() - line.trim_start().len();
         let verb = first_word(line);
-        let mut offset = start + verb.len();
-        let rest = code[offset..at].split(';').next().unwrap_or_default();
+        let offset = start + verb.len();
+        let rest = &line[offset - line_start..];
+        let rest = rest.split(';').next().unwrap_or_default();
         let module = first_word(rest);
+
         match verb {
             "from" | "import" if is_inside(module, PLUGINS) => {
-                add_unresolved(format!(
-                    "`{module}` has no equivalent in `dagmar` (ignore this if the module is not \
-                     from runnable)"
-                ));
+                let module = module.to_owned();
+                vec![Unresolved::Plugin { module }]
             }
             "from" if LEGACY_PACKAGES.iter().any(|old| is_inside(module, old)) => {
-                offset += rest.len() - rest.trim_start().len();
-                let names = ImportedNames::parse(&code[offset + module.len()..]);
-                if !names.unknown.is_empty() {
-                    let unknown: Vec<_> =
-                        names.unknown.iter().map(|name| first_word(name)).collect();
-                    add_unresolved(format!(
-                        "`dagmar` does not provide `{}`",
-                        unknown.join("`, `")
-                    ));
-                }
-
-                if !names.exported.is_empty() {
-                    edits.push(names.import_from_dagmar(text, start, offset, module));
-                }
+                let module_start = offset + rest.len() - rest.trim_start().len();
+                self.convert_from(start, module_start, module)
             }
-            "from" => {}
-            "import" => {
-                for part in rest.split_inclusive(',') {
-                    match import(part.trim_end_matches(','), offset, &mut packages) {
-                        Ok(edit) => edits.extend(edit),
-                        Err(text) => add_unresolved(text),
-                    }
-                    offset += part.len();
-                }
-            }
-            _ => {
-                for name in unknown_attributes(line, &packages) {
-                    add_unresolved(format!("`dagmar` does not provide `{name}`"));
-                }
-            }
-        }
-
-        if edits.len() > edits_before {
-            lines.push(number);
+            "from" => Vec::new(),
+            "import" => self.convert_import(rest, offset),
+            _ => unknown_attributes(line, &self.packages)
+                .into_iter()
+                .map(|name| Unresolved::UnknownNames {
+                    names: vec![name.to_owned()],
+                })
+                .collect(),
         }
     }
 
-    if !edits.is_empty() {
-        let text = "changed imports to `dagmar`".to_owned();
-        conversion.translated.push(ConversionNote { lines, text });
+    /// Converts the statement `from MODULE import NAMES` at `start`.
+    fn convert_from(&mut self, start: usize, module_start: usize, module: &str) -> Vec<Unresolved> {
+        let imported = ImportedNames::parse(&self.code[module_start + module.len()..]);
+        if !imported.exported.is_empty() {
+            let edit = imported.import_from_dagmar(self.text, start, module_start, module);
+            self.edits.push(edit);
+        }
+
+        if imported.unknown.is_empty() {
+            return Vec::new();
+        }
+        let names = imported
+            .unknown
+            .iter()
+            .map(|name| first_word(name).to_owned())
+            .collect();
+        vec![Unresolved::UnknownNames { names }]
     }
-    conversion.text = apply(text, edits);
-    conversion
+
+    /// Converts the list of modules at `offset`, after the word `import`.
+    fn convert_import(&mut self, modules: &'a str, mut offset: usize) -> Vec<Unresolved> {
+        let mut unresolved = Vec::new();
+        for part in modules.split_inclusive(',') {
+            match import(part.trim_end_matches(','), offset, &mut self.packages) {
+                Ok(edit) => self.edits.extend(edit),
+                Err(reason) => unresolved.push(reason),
+            }
+            offset += part.len();
+        }
+        unresolved
+    }
 }
 
 /// Converts one `MODULE` or `MODULE as NAME` of an `import`, and adds its name to `packages`.
@@ -96,7 +139,7 @@ fn import<'a>(
     part: &'a str,
     offset: usize,
     packages: &mut Vec<&'a str>,
-) -> Result<Option<Edit>, String> {
+) -> Result<Option<Edit>, Unresolved> {
     let module = first_word(part);
     let name = part.split_whitespace().nth(2);
     let Some(old) = LEGACY_PACKAGES
@@ -112,9 +155,8 @@ fn import<'a>(
         ("", None) => format!("dagmar as {old}"),
         (".sdk", None) => format!("dagmar.sdk, dagmar as {old}"),
         _ => {
-            return Err(format!(
-                "`{module}` is not part of the public API and has no equivalent in `dagmar`"
-            ));
+            let module = module.to_owned();
+            return Err(Unresolved::PrivateModule { module });
         }
     };
 

@@ -38,7 +38,7 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
             // Steps receive strings in quotes.
             let unquoted = ParameterKind::Text
                 .parse_variable(text)
-                .and_then(|it| it.as_text());
+                .and_then(|parsed| parsed.as_text());
             let inferred = Value::infer(text);
             let origin = variable.clone();
             given.insert(
@@ -85,7 +85,9 @@ fn from_file((file, text): (&str, &str)) -> Option<BTreeMap<String, GivenValue>>
             continue;
         };
         let text = match value.view() {
-            View::Scalar(it) if it.is_plain && !it.is_null() => Some(it.text.to_owned()),
+            View::Scalar(scalar) if scalar.is_plain && !scalar.is_null() => {
+                Some(scalar.text.to_owned())
+            }
             _ => None,
         };
         given.insert(

@@ -79,27 +79,13 @@ pub fn initial_values(
     declarations: &ParameterDeclarations,
     inputs: &ParameterSources<'_>,
 ) -> InitialParameters {
-    let ParameterDeclarations {
-        parameters,
-        locations,
-        is_exhaustive,
-    } = declarations;
-    let positions = parameters.iter().enumerate();
-    let positions = positions.map(|(position, parameter)| (parameter.name.as_str(), position));
-    let positions = positions.collect();
-    let is_exhaustive = *is_exhaustive;
-    let declared = &DeclarationIndex {
-        parameters,
-        locations,
-        is_exhaustive,
-        positions,
-        inputs,
-    };
+    let declared = &DeclarationIndex::new(declarations, inputs);
     let (file_name, file_text) = inputs.file.unwrap_or_default();
     let source = Source::new(file_name, file_text);
     let mut report = Report::new(&source);
+
     let mut values: BTreeMap<Arc<str>, Value> = BTreeMap::new();
-    for parameter in parameters {
+    for parameter in &declarations.parameters {
         if let Some(default) = &parameter.default {
             values.insert(parameter.name.as_str().into(), default.clone());
         }
@@ -109,7 +95,10 @@ pub fn initial_values(
         sources::from_file(&source, declared, &mut values, &mut report);
     }
     let is_given = |name: &str| {
-        let mut arguments = inputs.arguments.iter().filter_map(|it| it.split_once('='));
+        let mut arguments = inputs
+            .arguments
+            .iter()
+            .filter_map(|argument| argument.split_once('='));
         arguments.any(|(given, _)| given == name)
             || inputs
                 .values
@@ -133,36 +122,11 @@ pub fn initial_values(
     sources::from_arguments(inputs.arguments, declared, &mut values, &mut report);
     sources::from_program(inputs.converted, declared, &mut values, &mut report);
     sources::from_program(inputs.values, declared, &mut values, &mut report);
-    for Parameter { name, choices, .. } in parameters {
-        if let Some(message) = values
-            .get(name.as_str())
-            .and_then(|it| check_choice(choices, it))
-        {
-            let message = format!(
-                "parameter {name} {message}{}",
-                declared.describe_declaration(name)
-            );
-            report.error(DiagnosticCode::ParameterType, None, message);
-        }
-    }
 
+    declared.check_choices(&values, &mut report);
     // A parameter with an invalid value is not also reported as missing.
-    let had_errors = report.has_errors();
-    for parameter in parameters
-        .iter()
-        .filter(|_| !had_errors && !inputs.allows_missing)
-    {
-        if !parameter.is_bound && !values.contains_key(parameter.name.as_str()) {
-            let name = &parameter.name;
-            let message = format!(
-                "missing value for parameter {name}{}",
-                declared.describe_declaration(name)
-            );
-            let help = format!("pass `-p {name}=…`, or declare a default");
-            report
-                .error(DiagnosticCode::MissingParameter, None, message)
-                .help(help);
-        }
+    if !report.has_errors() && !inputs.allows_missing {
+        declared.check_missing(&values, &mut report);
     }
 
     let is_valid = !report.has_errors();
@@ -182,6 +146,22 @@ struct DeclarationIndex<'a> {
 }
 
 impl<'a> DeclarationIndex<'a> {
+    fn new(declarations: &'a ParameterDeclarations, inputs: &'a ParameterSources<'a>) -> Self {
+        let positions = declarations
+            .parameters
+            .iter()
+            .enumerate()
+            .map(|(position, parameter)| (parameter.name.as_str(), position))
+            .collect();
+        DeclarationIndex {
+            parameters: &declarations.parameters,
+            locations: &declarations.locations,
+            is_exhaustive: declarations.is_exhaustive,
+            positions,
+            inputs,
+        }
+    }
+
     fn find(&self, name: &str) -> Option<&'a Parameter> {
         self.positions
             .get(name)
@@ -192,7 +172,7 @@ impl<'a> DeclarationIndex<'a> {
     fn kind_of(&self, name: &str) -> ParameterKind {
         let parameter = self
             .find(name)
-            .filter(|it| !it.is_bound || name == SCHEDULED_TIME_PARAMETER);
+            .filter(|parameter| !parameter.is_bound || name == SCHEDULED_TIME_PARAMETER);
         parameter.map_or(ParameterKind::Any, |parameter| parameter.kind)
     }
 
@@ -214,7 +194,8 @@ impl<'a> DeclarationIndex<'a> {
             .map(|parameter| parameter.name.as_str());
         let names: Vec<&str> = names.filter(|name| !parameter::is_hidden(name)).collect();
         let suggestion = did_you_mean(name, names.iter().copied());
-        let is_own = |it: &Parameter| !it.is_implicit && !parameter::is_hidden(&it.name);
+        let is_own =
+            |declared: &Parameter| !declared.is_implicit && !parameter::is_hidden(&declared.name);
         let declares_any = self.parameters.iter().any(is_own);
         if self.inputs.rejects_undeclared || (self.inputs.is_unattended && declares_any) {
             let message = format!("the pipeline has no parameter {name}");
@@ -227,6 +208,34 @@ impl<'a> DeclarationIndex<'a> {
             report
                 .warning(DiagnosticCode::UndeclaredParameter, None, message)
                 .help_if(suggestion);
+        }
+    }
+
+    fn check_choices(&self, values: &BTreeMap<Arc<str>, Value>, report: &mut Report<'_>) {
+        for Parameter { name, choices, .. } in self.parameters {
+            if let Some(value) = values.get(name.as_str())
+                && let Some(problem) = check_choice(choices, value)
+            {
+                let declaration = self.describe_declaration(name);
+                let message = format!("parameter {name} {problem}{declaration}");
+                report.error(DiagnosticCode::ParameterType, None, message);
+            }
+        }
+    }
+
+    fn check_missing(&self, values: &BTreeMap<Arc<str>, Value>, report: &mut Report<'_>) {
+        for parameter in self.parameters {
+            let name = &parameter.name;
+            if parameter.is_bound || values.contains_key(name.as_str()) {
+                continue;
+            }
+
+            let declaration = self.describe_declaration(name);
+            let message = format!("missing value for parameter {name}{declaration}");
+            let help = format!("pass `-p {name}=…`, or declare a default");
+            report
+                .error(DiagnosticCode::MissingParameter, None, message)
+                .help(help);
         }
     }
 

@@ -239,7 +239,9 @@ pub(super) fn from_program(
         };
 
         match typed {
-            Some(typed) => _ = values.insert(name.as_str().into(), typed),
+            Some(typed) => {
+                values.insert(name.as_str().into(), typed);
+            }
             None => {
                 let message = declared.mismatch(name, &sanitize(value.raw_json()));
                 report.error(DiagnosticCode::ParameterType, None, message);

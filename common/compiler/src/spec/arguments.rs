@@ -62,7 +62,7 @@ fn warn_about_literals(key: &str, yaml: Yaml<'_>, is_whole_value: bool, report: 
             let text = scalar.text;
             let starts_with_name = text
                 .strip_prefix('$')
-                .is_some_and(|it| it.starts_with(char::is_alphabetic));
+                .is_some_and(|rest| rest.starts_with(char::is_alphabetic));
             let is_handled =
                 is_whole_value && (source_in(text).is_some() || text.starts_with("$$"));
             if !is_handled && (starts_with_name || Template(text).placeholders().next().is_some()) {
@@ -77,12 +77,16 @@ fn warn_about_literals(key: &str, yaml: Yaml<'_>, is_whole_value: bool, report: 
                     ));
             }
         }
-        View::List(list) => list
-            .iter()
-            .for_each(|it| warn_about_literals(key, it, false, report)),
-        View::Map(map) => map
-            .iter()
-            .for_each(|(_, it)| warn_about_literals(key, it, false, report)),
+        View::List(list) => {
+            for element in list.iter() {
+                warn_about_literals(key, element, false, report);
+            }
+        }
+        View::Map(map) => {
+            for (_, member) in map.iter() {
+                warn_about_literals(key, member, false, report);
+            }
+        }
         View::Invalid => {}
     }
 }
@@ -140,8 +144,16 @@ fn locate<'t>(yaml: Yaml<'t>, depth: u32, spans: &mut HashMap<&'t str, SourceSpa
                 spans.entry(name).or_insert(scalar.span);
             }
         }
-        View::List(list) if depth > 0 => list.iter().for_each(|it| locate(it, depth - 1, spans)),
-        View::Map(map) if depth > 0 => map.iter().for_each(|(_, it)| locate(it, depth - 1, spans)),
+        View::List(list) if depth > 0 => {
+            for element in list.iter() {
+                locate(element, depth - 1, spans);
+            }
+        }
+        View::Map(map) if depth > 0 => {
+            for (_, member) in map.iter() {
+                locate(member, depth - 1, spans);
+            }
+        }
         _ => {}
     }
 }

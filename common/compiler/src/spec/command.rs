@@ -7,9 +7,9 @@ use super::defaults::{Defaults, names_interpreter};
 use super::field_reader::{Field, Fields};
 use super::{foreign_templates, key_tables, notebook};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
-use crate::source::{SourceSpan, Spanned};
+use crate::source::Spanned;
 use crate::suggest::did_you_mean;
-use crate::yaml::View;
+use crate::yaml::{List, View, Yaml};
 
 pub(crate) fn read(
     name: Spanned<&str>,
@@ -199,23 +199,17 @@ fn read_function(
 }
 
 fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Option<TaskCommand> {
-    let reject = |span: SourceSpan, message: String, report: &mut Report<'_>| {
-        report.error(DiagnosticCode::Command, span, message);
-    };
     match field.value.view() {
         View::Invalid => None,
         View::Map(_) => field.reject("a string or a list of arguments", report),
         View::Scalar(scalar) if scalar.is_null() || scalar.text.trim().is_empty() => {
-            reject(
-                field.span(),
-                format!("`{}` must not be empty", field.key.value),
-                report,
-            );
+            let message = format!("`{}` must not be empty", field.key.value);
+            report.error(DiagnosticCode::Command, field.span(), message);
             None
         }
         View::Scalar(scalar) => {
-            if let Some(error) = validate_text("`command`", scalar.text, SCRIPT_BYTES_MAX) {
-                reject(scalar.span, error, report);
+            if let Some(message) = validate_text("`command`", scalar.text, SCRIPT_BYTES_MAX) {
+                report.error(DiagnosticCode::Command, scalar.span, message);
                 return None;
             }
             foreign_templates::check(scalar, foreign_templates::Usage::Script, report);
@@ -224,52 +218,54 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                 shell: shell.clone(),
             })
         }
-        View::List(list) => {
-            let mut argv = Vec::new();
-            let mut is_valid = true;
-            for (index, word) in list.iter().enumerate() {
-                let error = match word.view() {
-                    View::Scalar(scalar) if !scalar.is_null() => {
-                        argv.push(scalar.text.to_owned());
-                        foreign_templates::check(
-                            scalar,
-                            foreign_templates::Usage::Argument,
-                            report,
-                        );
-                        let subject = format!("element {} of `command`", index + 1);
-                        validate_text(&subject, scalar.text, COMMAND_ARGUMENT_BYTES_MAX)
-                    }
-                    View::Invalid => Some(String::new()),
-                    _ => Some(format!(
-                        "elements of `command` must be strings, found {}",
-                        word.kind()
-                    )),
-                };
-                if let Some(error) = error {
-                    is_valid = false;
-                    if !error.is_empty() {
-                        reject(word.span(), error, report);
-                    }
-                }
-            }
+        View::List(list) => read_argv(field, list, report).map(TaskCommand::Argv),
+    }
+}
 
-            if list.is_empty() || is_valid && argv[0].is_empty() {
-                reject(
-                    field.span(),
-                    "`command` must name a program".to_owned(),
-                    report,
-                );
-                return None;
-            }
+fn read_argv(field: Field<'_>, list: List<'_>, report: &mut Report<'_>) -> Option<Vec<String>> {
+    let mut argv = Vec::new();
+    let mut is_valid = true;
+    for (index, word) in list.iter().enumerate() {
+        let Some(text) = read_argument(word, report) else {
+            is_valid = false;
+            continue;
+        };
+        argv.push(text.to_owned());
 
-            let bytes: usize = argv.iter().map(String::len).sum();
-            if bytes > COMMAND_BYTES_MAX {
-                let message =
-                    format!("`command` must be at most {COMMAND_BYTES_MAX} bytes (got {bytes})");
-                reject(field.key.span, message, report);
-                return None;
-            }
-            is_valid.then_some(TaskCommand::Argv(argv))
+        let subject = format!("element {} of `command`", index + 1);
+        if let Some(message) = validate_text(&subject, text, COMMAND_ARGUMENT_BYTES_MAX) {
+            report.error(DiagnosticCode::Command, word.span(), message);
+            is_valid = false;
+        }
+    }
+
+    if list.is_empty() || (is_valid && argv[0].is_empty()) {
+        let message = "`command` must name a program";
+        report.error(DiagnosticCode::Command, field.span(), message);
+        return None;
+    }
+
+    let bytes: usize = argv.iter().map(String::len).sum();
+    if bytes > COMMAND_BYTES_MAX {
+        let message = format!("`command` must be at most {COMMAND_BYTES_MAX} bytes (got {bytes})");
+        report.error(DiagnosticCode::Command, field.key.span, message);
+        return None;
+    }
+    is_valid.then_some(argv)
+}
+
+fn read_argument<'t>(word: Yaml<'t>, report: &mut Report<'_>) -> Option<&'t str> {
+    match word.view() {
+        View::Scalar(scalar) if !scalar.is_null() => {
+            foreign_templates::check(scalar, foreign_templates::Usage::Argument, report);
+            Some(scalar.text)
+        }
+        View::Invalid => None,
+        _ => {
+            let found = word.kind();
+            let message = format!("elements of `command` must be strings, found {found}");
+            report.error(DiagnosticCode::Command, word.span(), message);
+            None
         }
     }
 }

@@ -43,7 +43,9 @@ impl<'t> Fields<'t> {
             .filter(|(key, _)| is_rejected(key.value, &self.keys));
         let mut suggestions =
             rejected.filter_map(|(key, _)| Suggestion::find(key.value, &self.keys));
-        suggestions.any(|it| it.replacement() == Some(name) || it.changes_type(&self.keys))
+        suggestions.any(|suggestion| {
+            suggestion.replacement() == Some(name) || suggestion.changes_type(&self.keys)
+        })
     }
 
     /// All keys with their values, in order.

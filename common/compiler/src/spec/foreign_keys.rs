@@ -53,7 +53,7 @@ pub(crate) fn lookup(word: &str) -> impl Iterator<Item = &'static ForeignKey> {
     }
     FOREIGN_KEYS
         .iter()
-        .filter(move |entry| entry.words().any(|it| letters(it).eq(letters(word))))
+        .filter(move |entry| entry.words().any(|known| letters(known).eq(letters(word))))
 }
 
 const fn entry(

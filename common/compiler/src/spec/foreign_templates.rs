@@ -210,7 +210,7 @@ fn strip_name<'e>(names: &str, expression: &'e str) -> Option<&'e str> {
                 // Unlike an assignment or an increment in awk.
                 let continues = [".", "(", "|", " |", " + ", " - "]
                     .iter()
-                    .any(|it| rest.starts_with(it));
+                    .any(|operator| rest.starts_with(operator));
                 (rest.is_empty() || continues).then_some(rest)
             }
         })

@@ -40,11 +40,12 @@ pub(super) fn read(
     report: &mut Report<'_>,
 ) -> ImplicitRequests {
     let environment = &defaults.environment;
-    let source = &defaults.secrets;
-    let is_magnus = |names: &[String]| names.iter().any(|name| name == MAGNUS);
     let Function::Process(command) = function else {
         return ImplicitRequests::default();
     };
+    if report.files.is_none() {
+        return ImplicitRequests::default();
+    }
 
     let working_dir = Path::new(environment.working_dir.as_deref().unwrap_or_default());
     let python_path = environment
@@ -57,8 +58,23 @@ pub(super) fn read(
     let dirs: Vec<PathBuf> = std::iter::once(working_dir.to_owned())
         .chain(python_path)
         .collect();
-    let first = match command {
-        _ if report.files.is_none() => None,
+
+    let Some(first) = first_file(command, working_dir, &dirs) else {
+        return ImplicitRequests::default();
+    };
+    if let Some(cached) = report.implicit_requests.get(&first) {
+        return cached.clone();
+    }
+
+    let requests = scan(&first, &dirs, &defaults.secrets);
+    report.implicit_requests.insert(first, requests.clone());
+    requests
+}
+
+/// The file with the code of a command, if that code uses the API of Magnus.
+fn first_file(command: &TaskCommand, working_dir: &Path, dirs: &[PathBuf]) -> Option<PathBuf> {
+    let is_magnus = |names: &[String]| names.iter().any(|name| name == MAGNUS);
+    match command {
         TaskCommand::Python(function) if is_magnus(&function.import_as) => {
             let path = function.path.replace(':', ".");
             dirs.iter().find_map(|dir| module(dir, &path))
@@ -67,49 +83,57 @@ pub(super) fn read(
             Some(working_dir.join(&notebook.path))
         }
         _ => None,
-    };
-
-    let Some(first) = first else {
-        return ImplicitRequests::default();
-    };
-    if let Some(cached) = report.implicit_requests.get(&first) {
-        return cached.clone();
     }
+}
 
+/// Collects the requests of a file and of the modules in `dirs` that it imports.
+fn scan(first: &Path, dirs: &[PathBuf], source: &SecretSource) -> ImplicitRequests {
     let mut requests = ImplicitRequests::default();
-    let mut seen = BTreeSet::from([first.clone()]);
-    let mut queue = VecDeque::from([first.clone()]);
+    let mut seen = BTreeSet::from([first.to_owned()]);
+    let mut queue = VecDeque::from([first.to_owned()]);
     while let Some(path) = queue.pop_front() {
-        let Ok(mut text) = read_file(&path) else {
+        let Some(text) = read_code(&path) else {
             continue;
         };
-        if path
-            .extension()
-            .is_some_and(|extension| extension == "ipynb")
-        {
-            // Each line of a cell is a JSON string.
-            text = text
-                .replace("\\\"", "'")
-                .replace("\\n", "\n")
-                .replace('"', "\n");
-        }
-
         requests.add(&text, source);
+
         for name in imports(&text) {
-            let found = match name.strip_prefix('.') {
-                None => dirs.iter().find_map(|dir| module(dir, &name)),
-                Some(rest) => {
-                    let levels_up = rest.len() - rest.trim_start_matches('.').len();
-                    let package = path.ancestors().nth(levels_up + 1);
-                    package.and_then(|dir| module(dir, rest.trim_start_matches('.')))
-                }
-            };
-            let new = found.filter(|path| seen.len() < MODULES_MAX && seen.insert(path.clone()));
-            queue.extend(new);
+            if let Some(imported) = resolve_import(&name, &path, dirs)
+                && seen.len() < MODULES_MAX
+                && seen.insert(imported.clone())
+            {
+                queue.push_back(imported);
+            }
         }
     }
-    report.implicit_requests.insert(first, requests.clone());
     requests
+}
+
+fn read_code(path: &Path) -> Option<String> {
+    let text = read_file(path).ok()?;
+    if path
+        .extension()
+        .is_none_or(|extension| extension != "ipynb")
+    {
+        return Some(text);
+    }
+
+    // Each line of a cell is a JSON string.
+    Some(
+        text.replace("\\\"", "'")
+            .replace("\\n", "\n")
+            .replace('"', "\n"),
+    )
+}
+
+fn resolve_import(name: &str, importer: &Path, dirs: &[PathBuf]) -> Option<PathBuf> {
+    let relative_name = name.trim_start_matches('.');
+    let levels_up = name.len() - relative_name.len();
+    if levels_up == 0 {
+        return dirs.iter().find_map(|dir| module(dir, name));
+    }
+    let package = importer.ancestors().nth(levels_up)?;
+    module(package, relative_name)
 }
 
 impl ImplicitRequests {

@@ -153,7 +153,9 @@ pub(super) fn read_allowance(
 ) -> Option<FailureAllowance> {
     let name = fields.get("failures_as");
     let Some(field) = fields.get("allow_failures") else {
-        if let Some(name) = name.filter(|_| !fields.has_misspelling_of("allow_failures")) {
+        if let Some(name) = name
+            && !fields.has_misspelling_of("allow_failures")
+        {
             let message = "`failures_as` needs `allow_failures`";
             let help = "add `allow_failures: all`, or the number of items that may fail";
             report

@@ -71,10 +71,12 @@ pub(crate) fn parse_input(kind: ParameterKind, text: &str) -> Option<Value> {
         return kind.parse(text);
     }
     // The values of an earlier run, and those from the API, come as JSON.
-    let json = Value::parse(text)
-        .ok()
-        .filter(|_| text.starts_with(['{', '"']));
-    Some(json.unwrap_or_else(|| Value::text(text))).filter(|value| accepts_input(kind, value))
+    let value = if text.starts_with(['{', '"']) {
+        Value::parse(text).unwrap_or_else(|_| Value::text(text))
+    } else {
+        Value::text(text)
+    };
+    accepts_input(kind, &value).then_some(value)
 }
 
 /// Reads a value as its declared type; None if it does not match. The type also disambiguates plain
@@ -193,65 +195,24 @@ fn read_declaration<'t>(
         None => None,
     };
 
-    let choices = fields
-        .get("choices")
-        .map_or(Some(Vec::new()), |it| read_choices(it, report))?;
+    let choices = match fields.get("choices") {
+        Some(field) => read_choices(field, report)?,
+        None => Vec::new(),
+    };
     let kind = match (fields.get("type"), &default) {
         (Some(field), _) => read_kind(field, report)?,
         (None, Some((_, value))) => ParameterKind::of(value),
-        (None, None) => {
-            let mut kinds = choices.iter().map(|(_, value)| ParameterKind::of(value));
-            kinds
-                .next()
-                .filter(|first| kinds.all(|kind| kind == *first))
-                .unwrap_or_default()
-        }
+        (None, None) => common_kind(&choices),
     };
 
-    let choices = choices.into_iter().map(|(yaml, value)| {
-        let typed = read_typed(kind, yaml, value).filter(|_| !kind.is_data());
-        if typed.is_none() {
-            let name = name.value;
-            let expected = describe_kind(kind);
-            let found = describe_value(yaml);
-            let message = if kind.is_data() {
-                format!("a `{}` parameter cannot have `choices`", kind.as_str())
-            } else {
-                format!("the choices of parameter {name} must be {expected}, found {found}")
-            };
-            report.error(DiagnosticCode::ParameterType, yaml.span(), message);
-        }
-        typed
-    });
-    let choices: Vec<Value> = choices.collect::<Option<_>>()?;
+    let choices = choices
+        .into_iter()
+        .map(|(yaml, value)| typed_choice(name.value, kind, yaml, value, report))
+        .collect::<Option<Vec<Value>>>()?;
     let default = match default {
-        Some((field, value)) => {
-            let typed = read_typed(kind, field.value, value);
-            if typed.is_none() {
-                let is_time = matches!(kind, ParameterKind::Date | ParameterKind::DateTime);
-                let found = if is_time {
-                    describe_value(field.value)
-                } else {
-                    field.value.kind().into()
-                };
-                let name = name.value;
-                let expected = describe_kind(kind);
-                let message =
-                    format!("the default of parameter {name} must be {expected}, found {found}");
-                report.error(DiagnosticCode::ParameterType, field.span(), message);
-                return None;
-            }
-
-            if let Some(message) = typed
-                .as_ref()
-                .and_then(|value| check_choice(&choices, value))
-            {
-                let message = format!("the default of parameter {} {message}", name.value);
-                report.error(DiagnosticCode::ParameterType, field.span(), message);
-                return None;
-            }
-            typed
-        }
+        Some((field, value)) => Some(typed_default(
+            name.value, kind, field, value, &choices, report,
+        )?),
         None => None,
     };
 
@@ -263,6 +224,67 @@ fn read_declaration<'t>(
         description: description.map_or_else(String::new, |text| text.value.to_owned()),
         choices,
     })
+}
+
+/// The type that all choices have, if they agree.
+fn common_kind(choices: &[(Yaml<'_>, Value)]) -> ParameterKind {
+    let mut kinds = choices.iter().map(|(_, value)| ParameterKind::of(value));
+    kinds
+        .next()
+        .filter(|first| kinds.all(|kind| kind == *first))
+        .unwrap_or_default()
+}
+
+fn typed_choice(
+    name: &str,
+    kind: ParameterKind,
+    yaml: Yaml<'_>,
+    value: Value,
+    report: &mut Report<'_>,
+) -> Option<Value> {
+    if kind.is_data() {
+        let message = format!("a `{}` parameter cannot have `choices`", kind.as_str());
+        report.error(DiagnosticCode::ParameterType, yaml.span(), message);
+        return None;
+    }
+
+    let typed = read_typed(kind, yaml, value);
+    if typed.is_none() {
+        let expected = describe_kind(kind);
+        let found = describe_value(yaml);
+        let message = format!("the choices of parameter {name} must be {expected}, found {found}");
+        report.error(DiagnosticCode::ParameterType, yaml.span(), message);
+    }
+    typed
+}
+
+fn typed_default(
+    name: &str,
+    kind: ParameterKind,
+    field: Field<'_>,
+    value: Value,
+    choices: &[Value],
+    report: &mut Report<'_>,
+) -> Option<Value> {
+    let Some(typed) = read_typed(kind, field.value, value) else {
+        let is_time = matches!(kind, ParameterKind::Date | ParameterKind::DateTime);
+        let found = if is_time {
+            describe_value(field.value)
+        } else {
+            field.value.kind().into()
+        };
+        let expected = describe_kind(kind);
+        let message = format!("the default of parameter {name} must be {expected}, found {found}");
+        report.error(DiagnosticCode::ParameterType, field.span(), message);
+        return None;
+    };
+
+    if let Some(problem) = check_choice(choices, &typed) {
+        let message = format!("the default of parameter {name} {problem}");
+        report.error(DiagnosticCode::ParameterType, field.span(), message);
+        return None;
+    }
+    Some(typed)
 }
 
 fn read_choices<'t>(field: Field<'t>, report: &mut Report<'_>) -> Option<Vec<(Yaml<'t>, Value)>> {

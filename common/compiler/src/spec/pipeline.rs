@@ -116,7 +116,9 @@ fn read_pipeline<'t>(
     };
 
     let own_secrets = fields.get("secrets");
-    if let Some(own_secrets) = own_secrets.filter(|_| report.is_dynamic) {
+    if report.is_dynamic
+        && let Some(own_secrets) = own_secrets
+    {
         let message = "a generated section cannot set its own secrets provider";
         let help = "remove `secrets`, or move it to the pipeline file";
         report

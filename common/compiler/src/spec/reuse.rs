@@ -31,7 +31,9 @@ pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
         ),
     };
 
-    if let Some(conflict) = fields.get(key).filter(|_| task.guarantees.exclusive) {
+    if task.guarantees.exclusive
+        && let Some(conflict) = fields.get(key)
+    {
         let message = format!("`reuse` cannot be combined with `{key}`");
         report
             .error(DiagnosticCode::SynonymousKeys, reuse.key.span, message)
@@ -45,12 +47,12 @@ pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
 
 /// Warns if the worker does not start the process itself, which the configuration also decides.
 pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
-    let Some(reuse) = fields
-        .get("reuse")
-        .filter(|_| task.resident_function().is_some())
-    else {
+    let Some(reuse) = fields.get("reuse") else {
         return;
     };
+    if task.resident_function().is_none() {
+        return;
+    }
 
     // An export has one notice for all of its steps.
     if report.configuration.export_target().is_some() {

@@ -9,7 +9,7 @@ use super::{key_tables, plugin};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
-use crate::yaml::View;
+use crate::yaml::{Map, View};
 
 /// The source types, without their aliases in Magnus and runnable.
 const TYPES: [&str; 5] = ["env", "dotenv", "files", "command", "aws-secrets-manager"];
@@ -83,14 +83,7 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
     }
 
     let map = field.map(report)?;
-    if let Some((_, value)) = map.get("type")
-        && let View::Scalar(scalar) = value.view()
-        && let kind = (Spanned {
-            value: scalar.text,
-            span: scalar.span,
-        })
-        && plugin::is_plugin(kind)
-    {
+    if let Some(kind) = plugin_type(map) {
         let options = plugin::options(field, report);
         return plugin::read(kind, &options, report).map(SecretSource::Plugin);
     }
@@ -114,6 +107,29 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
     };
 
     let kind = kind.text(report)?;
+    read_builtin_source(kind, &outer, &inner, report)
+}
+
+/// The `type` of a source, if it names a plugin.
+fn plugin_type(map: Map<'_>) -> Option<Spanned<&str>> {
+    let (_, value) = map.get("type")?;
+    let View::Scalar(scalar) = value.view() else {
+        return None;
+    };
+    let kind = Spanned {
+        value: scalar.text,
+        span: scalar.span,
+    };
+    plugin::is_plugin(kind).then_some(kind)
+}
+
+/// An option is taken from `inner`, the mapping under `config`, or else from `outer`.
+fn read_builtin_source<'t>(
+    kind: Spanned<&str>,
+    outer: &Fields<'t>,
+    inner: &Fields<'t>,
+    report: &mut Report<'_>,
+) -> Option<SecretSource> {
     let mut text = |key: &str| {
         let field = inner.get(key).or(outer.get(key));
         field
@@ -123,10 +139,8 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
 
     match kind.value {
         "env" | "env-secrets" | "env-secrets-manager" | "do-nothing" => {
-            let prefix = text("prefix");
-            let suffix = text("suffix");
-            let prefix = prefix.unwrap_or_default();
-            let suffix = suffix.unwrap_or_default();
+            let prefix = text("prefix").unwrap_or_default();
+            let suffix = text("suffix").unwrap_or_default();
             Some(SecretSource::Environment { prefix, suffix })
         }
         "dotenv" => Some(SecretSource::Dotenv {
@@ -146,17 +160,11 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
                 None
             }
         },
-        "aws-secrets-manager" | "aws" => {
-            let mut text = |key: &str| text(key).unwrap_or_default();
-            let region = text("region");
-            let prefix = text("prefix");
-            let location = text("location");
-            Some(SecretSource::Aws {
-                region,
-                prefix,
-                location,
-            })
-        }
+        "aws-secrets-manager" | "aws" => Some(SecretSource::Aws {
+            region: text("region").unwrap_or_default(),
+            prefix: text("prefix").unwrap_or_default(),
+            location: text("location").unwrap_or_default(),
+        }),
         _ => {
             let message = format!("unknown secrets provider `{}`", sanitize(kind.value));
             let help = did_you_mean(kind.value, TYPES);

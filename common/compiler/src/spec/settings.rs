@@ -57,7 +57,7 @@ pub(super) fn read(
         .and_then(|on| triggers(on, name, partition_name, report));
     let max_runs = fields
         .get("max_runs")
-        .and_then(|it| it.unsigned(1, MAX_RUNS_MAX, report));
+        .and_then(|max_runs| max_runs.unsigned(1, MAX_RUNS_MAX, report));
     let settings = PipelineSettings {
         partition: partition.and_then(|field| partitioning(field, report)),
         triggers: triggers.unwrap_or_default(),
@@ -70,7 +70,10 @@ pub(super) fn read(
             .map(|field| alert_rules(field, report))
             .unwrap_or_default(),
     };
-    for parameter in parameters.iter().filter(|it| settings.binds(it.name.value)) {
+    for parameter in parameters
+        .iter()
+        .filter(|parameter| settings.binds(parameter.name.value))
+    {
         check_bound_parameter(parameter, report);
     }
     settings
@@ -142,10 +145,10 @@ fn partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitionin
     );
     let period = required(entry, &fields, "every", EXAMPLE, report)
         .and_then(|every| keyword(every, &Period::ALL, Period::as_str, report));
-    let from = required(entry, &fields, "from", EXAMPLE, report).and_then(|it| it.text(report));
+    let from = required(entry, &fields, "from", EXAMPLE, report).and_then(|from| from.text(report));
     let zone = fields
         .get("time_zone")
-        .map_or(Some("UTC".to_owned()), |it| time_zone(it, report));
+        .map_or(Some("UTC".to_owned()), |zone| time_zone(zone, report));
     let name = entry.key.value;
     let mut partitioning = Partitioning {
         name: name.to_owned(),
@@ -274,9 +277,11 @@ fn object_trigger(
     let (url, fields) = short_or_long(field, key_tables::OBJECTS, "prefix", EXAMPLE, report);
     let every = fields.and_then(|fields| fields.get("every"));
     let poll_interval = every
-        .and_then(|it| it.duration(report))
+        .and_then(|every| every.duration(report))
         .unwrap_or(POLL_INTERVAL_DEFAULT);
-    if let Some(every) = every.filter(|_| poll_interval < POLL_INTERVAL_MIN) {
+    if let Some(every) = every
+        && poll_interval < POLL_INTERVAL_MIN
+    {
         report.error(
             DiagnosticCode::Duration,
             every.span(),
@@ -305,8 +310,8 @@ fn object_trigger(
         .map(|placeholder| url.value.replacen(placeholder, "", 1));
     if rest.as_deref().unwrap_or(url.value).contains("${") {
         let (message, help) = match placeholder {
-            Some(it) => (
-                format!("the prefix can only contain `{it}`, and only once"),
+            Some(placeholder) => (
+                format!("the prefix can only contain `{placeholder}`, and only once"),
                 None,
             ),
             None => (
@@ -343,7 +348,8 @@ fn alert_rule(field: Field<'_>, report: &mut Report<'_>) -> Option<AlertRule> {
     let notifier = required(field, &fields, "to", EXAMPLE, report)
         .and_then(|to| checked_name(to, "notifier", report));
     let events = one_or_more(required(field, &fields, "on", EXAMPLE, report)?, report).into_iter();
-    let events = events.filter_map(|it| keyword(it, &AlertEvent::ALL, AlertEvent::as_str, report));
+    let events =
+        events.filter_map(|event| keyword(event, &AlertEvent::ALL, AlertEvent::as_str, report));
     let mut events: Vec<AlertEvent> = events.collect();
     events.sort();
     events.dedup();
@@ -366,7 +372,9 @@ fn short_or_long<'t>(
         .value
         .as_map()
         .map(|map| Fields::read(map, keys, &owner, report));
-    let main = fields.map_or(Some(field), |it| required(field, &it, key, example, report));
+    let main = fields.map_or(Some(field), |fields| {
+        required(field, &fields, key, example, report)
+    });
     let text = main.and_then(|main| main.text(report));
     if let Some(text) = text.filter(|text| text.value.len() > TEXT_BYTES_MAX) {
         let message = format!("`{key}` must be at most {TEXT_BYTES_MAX} bytes");
@@ -426,7 +434,10 @@ fn keyword<T: Copy>(
     report: &mut Report<'_>,
 ) -> Option<T> {
     let text = field.text(report)?;
-    let found = all.iter().copied().find(|it| word_of(*it) == text.value);
+    let found = all
+        .iter()
+        .copied()
+        .find(|candidate| word_of(*candidate) == text.value);
     if found.is_none() {
         let words: Vec<&str> = all.iter().copied().map(word_of).collect();
         let key = field.key.value;

@@ -1,12 +1,13 @@
 //! Parsing of a step of any type.
 
-use dagmar_common::graph::{Function, Task, TaskCommand};
+use dagmar_common::graph::{Catalog, Function, Task, TaskCommand};
 use dagmar_common::limits::STEP_DESCRIPTION_BYTES_MAX;
 use dagmar_common::template::Template;
 
 use super::defaults::{Defaults, min_time_limit};
 use super::field_reader::{Field, Fields};
 use super::key_tables::{self, Keys};
+use super::magnus_requests::ImplicitRequests;
 use super::{
     ConditionSpec, NeedsSpec, StepKind, StepSpec, arguments, cache, catalog, command, composite,
     magnus_requests, retry_and_limits, returns, reuse, secrets, wait,
@@ -43,50 +44,25 @@ pub(crate) fn read<'t>(
     });
     let (keys, owner) = keys_of(kind);
     let fields = Fields::read(map, keys, owner, report);
-    let reference = |key: &str, report: &mut Report<'_>| {
-        let is_read = kind != Some("success") && kind != Some("fail");
-        fields
-            .get(key)
-            .filter(|_| is_read)
-            .and_then(|field| field.text(report))
-    };
 
-    let mut step = StepSpec {
-        name,
-        description: read_description(&fields, report),
-        next: reference("next", report),
-        on_failure: reference("on_failure", report),
-        needs: match kind {
-            Some("success" | "fail") => None,
-            _ => fields.get("needs").map(|field| read_needs(field, report)),
-        },
-        condition: match kind {
-            Some("success" | "fail") => None,
-            Some("approval") => read_condition(&fields, report)
-                .inspect(|condition| reject_finalizer(condition, report)),
-            _ => read_condition(&fields, report),
-        },
-        kind: match kind {
-            Some("task") => read_task(name, &fields, defaults, report),
-            Some("approval") => wait::read_approval(&fields, report),
-            Some("wait") => wait::read_wait(name, &fields, defaults, report),
-            Some("run") => wait::read_run(name, &fields, report),
-            Some("stub") => StepKind::Stub,
-            Some("success") => StepKind::Success,
-            Some("fail") => StepKind::Fail,
-            Some(kind) => {
-                let step = composite::CompositeReader {
-                    name,
-                    kind,
-                    fields: &fields,
-                    defaults,
-                };
-                composite::read(&step, report)
-            }
-            None => StepKind::Invalid,
-        },
-        references: Vec::new(),
-    };
+    let mut step = StepSpec::new(name, StepKind::Invalid);
+    step.description = read_description(&fields, report);
+    let is_terminal = matches!(kind, Some("success" | "fail"));
+    if !is_terminal {
+        step.next = fields.text("next", report);
+        step.on_failure = fields.text("on_failure", report);
+        step.needs = fields.get("needs").map(|field| read_needs(field, report));
+        step.condition = read_condition(&fields, report);
+    }
+    if kind == Some("approval")
+        && let Some(condition) = &step.condition
+    {
+        reject_finalizer(condition, report);
+    }
+    if let Some(kind) = kind {
+        step.kind = read_kind(name, kind, &fields, defaults, report);
+    }
+
     let configuration = report.configuration.clone();
     configuration.apply(name.value, &mut step.kind, &fields, report);
     if let StepKind::Task(task) = &step.kind {
@@ -94,6 +70,34 @@ pub(crate) fn read<'t>(
     }
     step.references = arguments::references(&step.kind, &fields, name.span);
     step
+}
+
+/// Reads the keys that are specific to the type of a step.
+fn read_kind<'t>(
+    name: Spanned<&'t str>,
+    kind: &'static str,
+    fields: &Fields<'t>,
+    defaults: &Defaults<'t>,
+    report: &mut Report<'_>,
+) -> StepKind<'t> {
+    match kind {
+        "task" => read_task(name, fields, defaults, report),
+        "approval" => wait::read_approval(fields, report),
+        "wait" => wait::read_wait(name, fields, defaults, report),
+        "run" => wait::read_run(name, fields, report),
+        "stub" => StepKind::Stub,
+        "success" => StepKind::Success,
+        "fail" => StepKind::Fail,
+        _ => {
+            let step = composite::CompositeReader {
+                name,
+                kind,
+                fields,
+                defaults,
+            };
+            composite::read(&step, report)
+        }
+    }
 }
 
 /// Returns the type; None if it was rejected.
@@ -245,43 +249,35 @@ pub(super) fn read_task<'t>(
     };
     let returns = fields
         .get("returns")
-        .map(|field| returns::read(field, report));
-    let returns = returns.unwrap_or_default();
-    let catalog = fields
+        .map(|field| returns::read(field, report))
+        .unwrap_or_default();
+    let mut catalog = fields
         .get("catalog")
-        .map(|field| catalog::read(field, report));
-    let mut catalog = catalog.unwrap_or_default();
+        .map(|field| catalog::read(field, report))
+        .unwrap_or_default();
     let names = fields
         .get("secrets")
-        .map(|field| secrets::read_names(field, report));
-    let names = names.unwrap_or_default();
+        .map(|field| secrets::read_names(field, report))
+        .unwrap_or_default();
     let Some(function) = command::read(name, fields, &settings, report) else {
         return StepKind::Invalid;
     };
 
     let requests = magnus_requests::read(&function, &settings, report);
-    catalog.requested = requests
-        .files
-        .iter()
-        .map(|name| Template::escape(name))
-        .collect();
+    add_implicit_files(&mut catalog, &function, &requests);
     let secrets = secrets::of_task(names, requests.secrets, &settings.secrets);
-    if let Function::Process(TaskCommand::Notebook(notebook)) = &function {
-        catalog.put.push(Template::escape(&notebook.output_path));
-    }
-
     returns::check_objects(&returns, fields.get("returns"), &function, report);
-    let patterns = |key: &str, report: &mut Report<'_>| {
-        fields
-            .get(key)
-            .map_or_else(Vec::new, |field| catalog::patterns(field, report))
-    };
 
     let mut environment = settings.environment;
     // A container uses the Python of its image.
-    environment
-        .python
-        .take_if(|_| environment.container.is_some());
+    if environment.container.is_some() {
+        environment.python = None;
+    }
+    let pool = if policy.mutex.is_some() {
+        None
+    } else {
+        settings.pool
+    };
     let mut task = Task {
         function,
         arguments: arguments::read(fields, report),
@@ -290,9 +286,9 @@ pub(super) fn read_task<'t>(
         returns,
         catalog,
         secrets,
-        pool: settings.pool.filter(|_| policy.mutex.is_none()),
-        varies: patterns("varies", report),
-        keep: patterns("keep", report),
+        pool,
+        varies: read_patterns(fields, "varies", report),
+        keep: read_patterns(fields, "keep", report),
         ..policy
     };
     if settings.is_resident {
@@ -304,4 +300,22 @@ pub(super) fn read_task<'t>(
         cache::apply(settings.caching, fields, &mut task, report);
     }
     StepKind::Task(Box::new(task))
+}
+
+/// Adds the files that a task gets or puts without declaring them.
+fn add_implicit_files(catalog: &mut Catalog, function: &Function, requests: &ImplicitRequests) {
+    catalog.requested = requests
+        .files
+        .iter()
+        .map(|name| Template::escape(name))
+        .collect();
+    if let Function::Process(TaskCommand::Notebook(notebook)) = function {
+        catalog.put.push(Template::escape(&notebook.output_path));
+    }
+}
+
+fn read_patterns(fields: &Fields<'_>, key: &str, report: &mut Report<'_>) -> Vec<String> {
+    fields
+        .get(key)
+        .map_or_else(Vec::new, |field| catalog::patterns(field, report))
 }

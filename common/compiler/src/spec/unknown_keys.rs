@@ -47,7 +47,7 @@ impl Suggestion {
         let is_outline = |keys: &Keys| {
             [&PIPELINE, &SECTION, &STEP]
                 .iter()
-                .any(|it| keys.includes(it))
+                .any(|table| keys.includes(table))
         };
 
         if !is_outline(keys) {
@@ -122,7 +122,7 @@ pub(super) fn reject(key: Spanned<&str>, keys: &Keys, owner: &str, report: &mut 
         Some(suggestion) => {
             report.lacks_edges |= suggestion
                 .replacement()
-                .is_some_and(|it| EDGE_KEYS.contains(&it));
+                .is_some_and(|replacement| EDGE_KEYS.contains(&replacement));
             suggestion.help(name)
         }
         None => {

@@ -90,7 +90,11 @@ pub(super) fn read_wait<'t>(
     {
         let help = if EVENT_KEYS.contains(&key.value) {
             "use one step for each thing to wait for"
-        } else if event_key != "until" && key_tables::WAIT.own.iter().any(|it| it.name == key.value)
+        } else if event_key != "until"
+            && key_tables::WAIT
+                .own
+                .iter()
+                .any(|known| known.name == key.value)
         {
             "this key applies only to a command that is polled with `until`"
         } else {

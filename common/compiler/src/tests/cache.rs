@@ -160,7 +160,7 @@ fn a_cached_command_should_not_use_variables_outside_of_its_key() {
     ] {
         let found = messages(&format!("steps: {{a: {{{keys}}}}}"));
         assert_eq!(
-            found.iter().any(|it| it.contains("E0221")),
+            found.iter().any(|message| message.contains("E0221")),
             is_reported,
             "{keys}: {found:?}"
         );

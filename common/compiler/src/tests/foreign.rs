@@ -109,11 +109,11 @@ fn advice_for_another_mapping_says_where_it_is_valid() {
                     || help.ends_with(&format!("belongs {location}"))
             });
             let help = named
-                .and_then(|it| help.strip_prefix(&it.location()))
+                .and_then(|table| help.strip_prefix(&table.location()))
                 .unwrap_or(help);
             let is_advice = ["write", ", write", "did you mean"]
                 .iter()
-                .any(|it| help.starts_with(it));
+                .any(|prefix| help.starts_with(prefix));
             let key = match help.split(['`', ':']).nth(1) {
                 Some(key) if is_advice => key,
                 _ if help.contains("belongs") && named.is_some() => word,
@@ -150,7 +150,7 @@ fn a_wrong_key_has_no_further_consequences() {
         let diagnostics = crate::lint("p.yaml", text);
         diagnostics
             .iter()
-            .map(|it| it.code.as_str())
+            .map(|diagnostic| diagnostic.code.as_str())
             .collect::<Vec<_>>()
     };
 

@@ -91,7 +91,7 @@ steps:
     );
     let lists = |path| {
         let returns = graph.task_at(path).unwrap().returns.iter();
-        Vec::from_iter(returns.map(|it| it.declared_type == ParameterKind::List))
+        Vec::from_iter(returns.map(|returned| returned.declared_type == ParameterKind::List))
     };
     assert_eq!(
         (lists("make"), lists("each.0.f")),

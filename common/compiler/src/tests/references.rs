@@ -111,7 +111,7 @@ fn text_in_with_that_only_resembles_a_reference_is_reported() {
             format!("parameters: {{o: 1}}\nsteps: {{b: {{command: b, with: {{x: {value}}}}}}}");
         let found = messages(&text);
         assert!(
-            found.len() == count && found.iter().all(|it| it.contains("E0220")),
+            found.len() == count && found.iter().all(|message| message.contains("E0220")),
             "{found:?}"
         );
     }

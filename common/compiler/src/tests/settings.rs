@@ -22,7 +22,10 @@ fn assert_rejected(keys: &str, expected: &str) {
 }
 
 fn source(keys: &str, arguments: &[&str]) -> PipelineSource {
-    let arguments = arguments.iter().map(|it| (*it).to_owned()).collect();
+    let arguments = arguments
+        .iter()
+        .map(|argument| (*argument).to_owned())
+        .collect();
     PipelineSource {
         text: Some(with_steps(keys)),
         arguments,
@@ -34,7 +37,7 @@ fn value(pipeline: &CompiledPipeline, name: &str) -> Option<String> {
     pipeline
         .parameters
         .iter()
-        .find(|(it, _)| **it == *name)
+        .find(|(parameter, _)| **parameter == *name)
         .map(|(_, value)| value.unquoted())
 }
 
@@ -42,7 +45,9 @@ fn value(pipeline: &CompiledPipeline, name: &str) -> Option<String> {
 fn assert_not_run(source: PipelineSource, expected: &str) {
     let found = source.compile().expect_err(expected);
     assert!(
-        found.iter().any(|it| it.message.contains(expected)),
+        found
+            .iter()
+            .any(|diagnostic| diagnostic.message.contains(expected)),
         "{}",
         found.render(false)
     );
@@ -88,8 +93,8 @@ steps: {{a: {{command: x, with: {{to: $day_end}}, env: {{DAY: '${{day}}'}}}}}}"
     let bound = graph
         .parameters
         .iter()
-        .filter(|it| it.is_bound)
-        .map(|it| (&*it.name, it.kind));
+        .filter(|parameter| parameter.is_bound)
+        .map(|parameter| (&*parameter.name, parameter.kind));
     let date = ParameterKind::Date;
     let time = ParameterKind::DateTime;
     assert_eq!(

@@ -93,51 +93,12 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
         templates: Vec::new(),
         names: BTreeSet::new(),
     };
-    let steps = writer.section(SectionNo(0), "steps");
+    writer.add_entrypoint();
+    writer.add_exit_handler();
 
-    // A failed step must not end the workflow before the finalizers; the exit handler reports
-    // the result.
-    let continue_on = json!({ "failed": true, "error": true });
-    let all = json!({ "name": "steps", "template": steps, "continueOn": continue_on });
-    // A terminated workflow skips its exit handler. It fails at this step; otherwise it would count
-    // as succeeded.
-    let last = json!({ "name": "not-terminated", "template": "pause" });
-    writer
-        .templates
-        .insert(0, json!({ "name": "run", "steps": [[all], [last]] }));
-    writer
-        .templates
-        .push(json!({ "name": "pause", "suspend": { "duration": "1" } }));
-    let end = writer.pod("end", None);
-    writer.templates.push(end);
-
-    // A workflow takes the message of its exit handler. That of a template with retries would only
-    // say why there is no further retry.
-    let end = json!({ "name": "end", "template": "end" });
-    writer
-        .templates
-        .push(json!({ "name": "exit", "steps": [[end]] }));
-    let mut spec = json!({
-        "entrypoint": "run",
-        "onExit": "exit",
-        "arguments": { "parameters": writer.arguments() },
-        "volumes": writer.volumes(),
-    });
-    for (key, value) in &argo.spec {
-        spec[key] = value.clone();
-    }
-
-    if let Some(limit) = graph.time_limit {
-        let configured = spec["activeDeadlineSeconds"].as_u64().unwrap_or(u64::MAX);
-        spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).min(configured).into();
-    }
-    spec["templates"] = writer.templates.into();
     let name = argo.name.clone().unwrap_or_else(|| dns_label(request.name));
+    let spec = writer.into_spec(&name);
     let mut metadata = argo.metadata.clone();
-    if graph.settings.max_runs.is_some() {
-        // A mutex queues the other runs, whereas `concurrencyPolicy` would drop them.
-        spec["synchronization"] = json!({ "mutexes": [{ "name": format!("dagmar-runs-{name}") }] });
-    }
 
     // The compiler has validated the schedule.
     let (kind, spec) = match graph.settings.schedule().ok().flatten() {
@@ -191,6 +152,60 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
+    /// Adds the template `run`, and those of all steps.
+    fn add_entrypoint(&mut self) {
+        let steps = self.section(SectionNo(0), "steps");
+
+        // A failed step must not end the workflow before the finalizers; the exit handler reports
+        // the result.
+        let continue_on = json!({ "failed": true, "error": true });
+        let all = json!({ "name": "steps", "template": steps, "continueOn": continue_on });
+        // A terminated workflow skips its exit handler. It fails at this step; otherwise it would
+        // count as succeeded.
+        let last = json!({ "name": "not-terminated", "template": "pause" });
+        self.templates
+            .insert(0, json!({ "name": "run", "steps": [[all], [last]] }));
+        self.templates
+            .push(json!({ "name": "pause", "suspend": { "duration": "1" } }));
+    }
+
+    /// Adds the template `exit`, and that of its pod.
+    fn add_exit_handler(&mut self) {
+        let pod = self.pod("end", None);
+        self.templates.push(pod);
+
+        // A workflow takes the message of its exit handler. That of a template with retries would
+        // only say why there is no further retry.
+        let end = json!({ "name": "end", "template": "end" });
+        self.templates
+            .push(json!({ "name": "exit", "steps": [[end]] }));
+    }
+
+    /// The specification of the workflow `name`, with the templates that were added.
+    fn into_spec(self, name: &str) -> Json {
+        let mut spec = json!({
+            "entrypoint": "run",
+            "onExit": "exit",
+            "arguments": { "parameters": self.arguments() },
+            "volumes": self.volumes(),
+        });
+        for (key, value) in &self.argo.spec {
+            spec[key] = value.clone();
+        }
+
+        if let Some(limit) = self.graph.time_limit {
+            let configured = spec["activeDeadlineSeconds"].as_u64().unwrap_or(u64::MAX);
+            spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).min(configured).into();
+        }
+        spec["templates"] = self.templates.into();
+        if self.graph.settings.max_runs.is_some() {
+            // A mutex queues the other runs, whereas `concurrencyPolicy` would drop them.
+            let mutex = json!({ "name": format!("dagmar-runs-{name}") });
+            spec["synchronization"] = json!({ "mutexes": [mutex] });
+        }
+        spec
+    }
+
     /// Returns a unique template name.
     fn unique_name(&mut self, mut candidate: String) -> String {
         while !self.names.insert(candidate.clone()) {
@@ -203,12 +218,11 @@ impl Writer<'_> {
     fn inputs(&self) -> impl Iterator<Item = &Parameter> {
         // Pods derive their logical time from the scheduled time, or else from the partition's key.
         let settings = &self.graph.settings;
-        let partition = settings
-            .partition
-            .as_ref()
-            .filter(|_| settings.triggers.schedule.is_none());
+        let is_scheduled = settings.triggers.schedule.is_some();
+        let partition = settings.partition.as_ref();
         self.graph.parameters.iter().filter(move |parameter| {
-            let is_key = partition.is_some_and(|it| it.name == parameter.name);
+            let is_key = !is_scheduled
+                && partition.is_some_and(|partitioning| partitioning.name == parameter.name);
             (is_key || !parameter.is_bound) && self.argo.is_input(parameter)
         })
     }

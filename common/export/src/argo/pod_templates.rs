@@ -82,47 +82,17 @@ impl Writer<'_> {
         }
 
         // The pod that finalizes the run executes all finalizers.
-        let tasks = task.map_or_else(
+        let tasks: Vec<&Task> = task.map_or_else(
             || finalizer_tasks(self.graph).map(|(_, task)| task).collect(),
             |task| vec![task],
         );
         let task = tasks.first().copied();
-        if let Some(mutex) = task.and_then(|task| task.mutex.as_ref()) {
-            template["synchronization"] = json!({ "mutexes": [{ "name": mutex }] });
+        if let Some(synchronization) = task.and_then(synchronization) {
+            template["synchronization"] = synchronization;
         }
-        if let Some(pool) = task.and_then(|task| task.pool.as_ref()) {
-            let size = json!({ "name": "dagmar-pools", "key": pool });
-            template["synchronization"] = json!({ "semaphores": [{ "configMapKeyRef": size }] });
-        }
+        template["initContainers"] = json!([self.init_container()]);
 
-        let own = json!({ "name": VOLUME, "mountPath": MOUNT_PATH });
-        let claims = self.argo.claims.iter().enumerate();
-        let claims = claims.map(
-            |(index, (_, path))| json!({ "name": claim_volume_name(index), "mountPath": path }),
-        );
-        let mounts: Vec<Json> = std::iter::once(own.clone()).chain(claims).collect();
-
-        // The binary is copied from its own image, so that steps can use any image.
-        template["initContainers"] = json!([{
-            "name": "dagmar",
-            "image": self.argo.dagmar_image,
-            "command": ["cp", "/usr/bin/dagmar", format!("{MOUNT_PATH}/dagmar")],
-            "volumeMounts": [own],
-        }]);
-        let task_image = task.and_then(|task| task.environment.container.as_ref());
-        let mut container = json!({
-            "image": task_image.unwrap_or(&self.argo.image),
-            "command": [format!("{MOUNT_PATH}/dagmar"), "execute-step"],
-            "args": args,
-            "terminationMessagePath": format!("{MOUNT_PATH}/{MESSAGE_FILE}"),
-            "workingDir": MOUNT_PATH,
-            "env": self.environment(&tasks),
-            "volumeMounts": mounts,
-        });
-        for (field, value) in &self.argo.container {
-            container[field] = value.clone();
-        }
-
+        let mut container = self.main_container(args, &tasks);
         if let Some(own) = task.and_then(|task| self.argo.override_for(task)) {
             for (field, value) in &own.container {
                 container[field] = value.clone();
@@ -131,13 +101,48 @@ impl Writer<'_> {
                 template[field] = value.clone();
             }
         }
-
         if let Some(resources) = self.resources(task) {
             container["resources"] = resources;
         }
+
         template["container"] = container;
         template["metadata"] = json!({ "annotations": self.annotations() });
         template
+    }
+
+    /// The binary is copied from its own image, so that steps can use any image.
+    fn init_container(&self) -> Json {
+        json!({
+            "name": "dagmar",
+            "image": self.argo.dagmar_image,
+            "command": ["cp", "/usr/bin/dagmar", format!("{MOUNT_PATH}/dagmar")],
+            "volumeMounts": [binary_mount()],
+        })
+    }
+
+    /// The container that executes `tasks`, before the overrides for them.
+    fn main_container(&self, args: Json, tasks: &[&Task]) -> Json {
+        let mut mounts = vec![binary_mount()];
+        for (index, (_, path)) in self.argo.claims.iter().enumerate() {
+            mounts.push(json!({ "name": claim_volume_name(index), "mountPath": path }));
+        }
+
+        let task_image = tasks
+            .first()
+            .and_then(|task| task.environment.container.as_ref());
+        let mut container = json!({
+            "image": task_image.unwrap_or(&self.argo.image),
+            "command": [format!("{MOUNT_PATH}/dagmar"), "execute-step"],
+            "args": args,
+            "terminationMessagePath": format!("{MOUNT_PATH}/{MESSAGE_FILE}"),
+            "workingDir": MOUNT_PATH,
+            "env": self.environment(tasks),
+            "volumeMounts": mounts,
+        });
+        for (field, value) in &self.argo.container {
+            container[field] = value.clone();
+        }
+        container
     }
 
     /// The resources of a pod: the defaults, then its override, then the step's own.
@@ -231,6 +236,20 @@ impl Writer<'_> {
         });
         parameters.chain(secrets).collect()
     }
+}
+
+/// The semaphore or the mutex that the pod of a task waits for.
+fn synchronization(task: &Task) -> Option<Json> {
+    if let Some(pool) = &task.pool {
+        let size = json!({ "name": "dagmar-pools", "key": pool });
+        return Some(json!({ "semaphores": [{ "configMapKeyRef": size }] }));
+    }
+    let mutex = task.mutex.as_ref()?;
+    Some(json!({ "mutexes": [{ "name": mutex }] }))
+}
+
+fn binary_mount() -> Json {
+    json!({ "name": VOLUME, "mountPath": MOUNT_PATH })
 }
 
 /// The name of a volume for a claim.

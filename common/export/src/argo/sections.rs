@@ -97,61 +97,17 @@ impl Writer<'_> {
         let composite = self.graph.composite(number).clone();
         let name = self.unique_name(format!("{}-{}", dns_label(step), number.0));
         let bodies = self.bodies(&composite, &name);
-        let frame = |name: &str, body: &String, suffix: &str| {
-            let path = format!("{{{{inputs.parameters.path}}}}{suffix}");
-            json!({
-                "name": name,
-                "template": body,
-                "arguments": { "parameters": [{ "name": "path", "value": path }] },
-            })
-        };
-
-        let branches = composite.branches().iter().zip(&bodies).enumerate();
-        let branches = branches.map(|(index, (branch, body))| {
-            (
-                index,
-                frame(
-                    &format!("branch-{index}"),
-                    body,
-                    &frame_suffix(&branch.name),
-                ),
-            )
-        });
         let tasks = match &composite.mode {
-            CompositeMode::Nested { .. } => vec![frame("dag", &bodies[0], &frame_suffix("dag"))],
+            CompositeMode::Nested { .. } => {
+                vec![frame_task("dag", &bodies[0], &frame_suffix("dag"))]
+            }
             // Dynamic sections were rejected earlier.
             CompositeMode::Parallel { .. } | CompositeMode::Dynamic { .. } => {
-                branches.map(|(_, branch)| branch).collect()
+                branch_tasks(&composite, &bodies)
             }
-            CompositeMode::Conditional { .. } => {
-                let chosen = branches.map(|(index, mut branch)| {
-                    branch["depends"] = "open.Succeeded".into();
-                    branch["when"] = format!("'{FRAMES_OUTPUT}' == '[{index}]'").into();
-                    branch
-                });
-                std::iter::once(self.open()).chain(chosen).collect()
-            }
+            CompositeMode::Conditional { .. } => self.conditional_tasks(&composite, &bodies),
             CompositeMode::Map { .. } | CompositeMode::Loop { .. } => {
-                let mut each = frame("each", &bodies[0], "[{{item}}]");
-                each["depends"] = "open.Succeeded".into();
-                each["withParam"] = FRAMES_OUTPUT.into();
-                let mut tasks = vec![self.open(), each];
-                if composite.is_loop() {
-                    // The next iteration is another call of the same template.
-                    let path = json!([{ "name": "path", "value": "{{inputs.parameters.path}}" }]);
-                    tasks.push(json!({
-                        "name": "again",
-                        "template": name,
-                        "arguments": { "parameters": path },
-                        "depends": any_result("each"),
-                        "when": format!("'{FRAMES_OUTPUT}' != '[]'"),
-                    }));
-                } else if let Some(reducer) = bodies.get(1) {
-                    let mut all = frame("all", reducer, &frame_suffix("all"));
-                    all["depends"] = any_result("each").into();
-                    tasks.push(all);
-                }
-                tasks
+                self.iteration_tasks(&composite, &name, &bodies)
             }
         };
 
@@ -163,6 +119,46 @@ impl Writer<'_> {
             }
         }
         name
+    }
+
+    fn conditional_tasks(&mut self, composite: &Composite, bodies: &[String]) -> Vec<Json> {
+        let mut tasks = vec![self.open()];
+        for (index, mut branch) in branch_tasks(composite, bodies).into_iter().enumerate() {
+            branch["depends"] = "open.Succeeded".into();
+            branch["when"] = format!("'{FRAMES_OUTPUT}' == '[{index}]'").into();
+            tasks.push(branch);
+        }
+        tasks
+    }
+
+    /// The tasks of a map or a loop, whose own template is `template`.
+    fn iteration_tasks(
+        &mut self,
+        composite: &Composite,
+        template: &str,
+        bodies: &[String],
+    ) -> Vec<Json> {
+        let mut each = frame_task("each", &bodies[0], "[{{item}}]");
+        each["depends"] = "open.Succeeded".into();
+        each["withParam"] = FRAMES_OUTPUT.into();
+        let mut tasks = vec![self.open(), each];
+
+        if composite.is_loop() {
+            // The next iteration is another call of the same template.
+            let path = json!([{ "name": "path", "value": "{{inputs.parameters.path}}" }]);
+            tasks.push(json!({
+                "name": "again",
+                "template": template,
+                "arguments": { "parameters": path },
+                "depends": any_result("each"),
+                "when": format!("'{FRAMES_OUTPUT}' != '[]'"),
+            }));
+        } else if let Some(reducer) = bodies.get(1) {
+            let mut all = frame_task("all", reducer, &frame_suffix("all"));
+            all["depends"] = any_result("each").into();
+            tasks.push(all);
+        }
+        tasks
     }
 
     /// Writes the templates of the sections of a composite, and returns their names.
@@ -312,4 +308,23 @@ fn task_name(section: &Section, node: NodeNo) -> String {
     } else {
         name
     }
+}
+
+/// A task that runs the template `body` as the frame whose path ends in `suffix`.
+fn frame_task(name: &str, body: &str, suffix: &str) -> Json {
+    let path = format!("{{{{inputs.parameters.path}}}}{suffix}");
+    json!({
+        "name": name,
+        "template": body,
+        "arguments": { "parameters": [{ "name": "path", "value": path }] },
+    })
+}
+
+fn branch_tasks(composite: &Composite, bodies: &[String]) -> Vec<Json> {
+    let mut tasks = Vec::new();
+    for (index, (branch, body)) in composite.branches().iter().zip(bodies).enumerate() {
+        let name = format!("branch-{index}");
+        tasks.push(frame_task(&name, body, &frame_suffix(&branch.name)));
+    }
+    tasks
 }

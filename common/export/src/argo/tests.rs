@@ -172,7 +172,7 @@ notify: [{on: failure, to: team}]";
     let refused = export_text(text, "").expect_err("Argo has none of these");
     let lines = refused
         .iter()
-        .filter_map(|it| Some(it.element.location("p.yaml", text)?.line));
+        .filter_map(|refusal| Some(refusal.element.location("p.yaml", text)?.line));
     assert_eq!(Vec::from_iter(lines), [3, 4, 5, 6, 7, 8]);
 }
 

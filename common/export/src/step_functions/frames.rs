@@ -4,7 +4,7 @@ use dagmar_common::graph::{Composite, CompositeMode};
 use dagmar_common::ids::CompositeNo;
 use serde_json::{Value as Json, json};
 
-use super::states::{path_expression, quote};
+use super::states::{ContainerJob, path_expression, quote};
 use super::{PathContext, Writer, chain, nest};
 use crate::frame_suffix;
 
@@ -151,7 +151,7 @@ impl Writer<'_> {
             "parameters.$": "$.parameters", "path.$": "$.path", "answer.$": "States.UUID()",
         });
         let prepare = json!({ "Type": "Pass", "Parameters": inputs });
-        let mut query = self.container(Some(("$.path".to_owned(), None)));
+        let mut query = self.container(ContainerJob::FindFrames { path: "$.path" });
         if let Some(query) = query.as_object_mut() {
             query.remove("End");
         }

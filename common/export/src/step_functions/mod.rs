@@ -16,6 +16,7 @@ use dagmar_common::ids::SectionNo;
 use dagmar_compiler::StepFunctionsSettings;
 use serde_json::{Map as JsonMap, Value as Json, json};
 
+use self::states::ContainerJob;
 use crate::{ExportRequest, Exporter, Limitation, as_text};
 
 /// How long after the pipeline's time limit AWS aborts the execution. The containers enforce the
@@ -76,7 +77,7 @@ fn machine(settings: &StepFunctionsSettings, request: ExportRequest<'_>) -> Stri
     let steps = writer.section(SectionNo(0), &PathContext::Run);
     let all = writer.unique_name("steps");
     let end = writer.unique_name("end");
-    let finalize = writer.container(None);
+    let finalize = writer.container(ContainerJob::FinalizeRun);
     let mut default_values = JsonMap::new();
     for parameter in &graph.parameters {
         // An execution that lacks a parameter without a default fails before its first container.

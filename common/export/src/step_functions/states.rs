@@ -11,6 +11,32 @@ use crate::escape_name;
 /// How often a lost container is restarted, as on Argo. After that its step fails.
 const RESTARTS_MAX: u32 = 4;
 
+/// What a container does. A `path` is an expression.
+#[derive(Clone, Copy)]
+pub enum ContainerJob<'a> {
+    ExecuteStep {
+        path: &'a str,
+        task: &'a Task,
+    },
+    /// Determines which frames of a composite run.
+    FindFrames {
+        path: &'a str,
+    },
+    FinalizeRun,
+}
+
+impl ContainerJob<'_> {
+    /// A retry rule cannot match on the exit code, so a failed step exits with 0. Finalizing a
+    /// failed run must not exit with 0, so a retry would run its finalizers again.
+    fn is_retried(self) -> bool {
+        match self {
+            ContainerJob::ExecuteStep { task, .. } => !task.guarantees.at_most_once,
+            ContainerJob::FindFrames { .. } => true,
+            ContainerJob::FinalizeRun => false,
+        }
+    }
+}
+
 impl Writer<'_> {
     /// The machine of a section: one state for each round of its steps.
     pub fn section(&mut self, number: SectionNo, context: &PathContext) -> Json {
@@ -86,7 +112,10 @@ impl Writer<'_> {
             NodeKind::Composite(composite) => nest(self.composite(composite, &step, context)),
             NodeKind::Task(task) => {
                 let task = self.graph.task(task).clone();
-                self.container(Some((path_expression(&step, context), Some(&task))))
+                self.container(ContainerJob::ExecuteStep {
+                    path: &path_expression(&step, context),
+                    task: &task,
+                })
             }
             NodeKind::Wait(_) => {
                 json!({ "Type": "Wait", "Seconds": crate::wait_seconds(self.graph, number, node) })
@@ -112,51 +141,14 @@ impl Writer<'_> {
         json!({ "StartAt": name, "States": { &name: state, &ended: { "Type": "Succeed" } } })
     }
 
-    /// A state that executes the step at a path in a container or, without a step, finalizes the
-    /// run. Without a task it determines which frames of a composite run.
-    pub fn container(&self, step: Option<(String, Option<&Task>)>) -> Json {
-        let store = self.request.store;
-        let plan = self.request.plan.to_string();
-        let args = ["execute-step", "--store", store, "--plan", &plan, "--run"].map(quote);
-        let mut args = args.to_vec();
-        args.push("$$.Execution.Name".to_owned());
-        if self.graph.time_limit.is_some() {
-            args.extend([quote("--start-time"), "$$.Execution.StartTime".to_owned()]);
-        }
-
-        // A retry rule cannot match on the exit code, so a failed step exits with 0. Finalizing a
-        // failed run must not exit with 0, so a retry would run its finalizers again.
-        let is_retried = step
-            .as_ref()
-            .is_some_and(|(_, task)| task.is_none_or(|task| !task.guarantees.at_most_once));
-        if is_retried {
-            args.push(quote("--repeated"));
-        }
-
-        if let Some((path, task)) = &step {
-            if task.is_none() {
-                args.extend([quote("--frames-name"), "$.answer".to_owned()]);
-            }
-            args.extend([quote("--"), path.clone()]);
-        }
-
-        let variables = self.graph.parameters.iter().map(|input| {
-            let name = &input.name;
-            let field = if name.contains('-') {
-                format!("['{name}']")
-            } else {
-                format!(".{name}")
-            };
-            let value = format!("States.Format('{{}}', $.parameters{field})");
-            json!({ "Name": variable(&input.name), "Value.$": value })
-        });
-        let variables: Vec<Json> = variables.collect();
+    /// A state that runs a container.
+    pub fn container(&self, job: ContainerJob<'_>) -> Json {
         let mut container = json!({
             "Name": self.settings.container,
-            "Command.$": format!("States.Array({})", args.join(", ")),
-            "Environment": variables,
+            "Command.$": self.container_command(job),
+            "Environment": self.parameter_variables(),
         });
-        if let Some(task) = step.and_then(|(_, task)| task) {
+        if let ContainerJob::ExecuteStep { task, .. } = job {
             if task.resources.cpu_millis != 1_000 {
                 container["Cpu"] = (u64::from(task.resources.cpu_millis) * 1024 / 1000).into();
             }
@@ -184,11 +176,51 @@ impl Writer<'_> {
             "ResultPath": null,
             "End": true,
         });
-        if is_retried {
+        if job.is_retried() {
             state["Retry"] =
                 json!([{ "ErrorEquals": ["States.ALL"], "MaxAttempts": RESTARTS_MAX }]);
         }
         state
+    }
+
+    /// The arguments of `dagmar`, as an expression.
+    fn container_command(&self, job: ContainerJob<'_>) -> String {
+        let store = self.request.store;
+        let plan = self.request.plan.to_string();
+        let args = ["execute-step", "--store", store, "--plan", &plan, "--run"].map(quote);
+        let mut args = args.to_vec();
+        args.push("$$.Execution.Name".to_owned());
+        if self.graph.time_limit.is_some() {
+            args.extend([quote("--start-time"), "$$.Execution.StartTime".to_owned()]);
+        }
+        if job.is_retried() {
+            args.push(quote("--repeated"));
+        }
+
+        match job {
+            ContainerJob::ExecuteStep { path, .. } => args.extend([quote("--"), path.to_owned()]),
+            ContainerJob::FindFrames { path } => {
+                args.extend([quote("--frames-name"), "$.answer".to_owned()]);
+                args.extend([quote("--"), path.to_owned()]);
+            }
+            ContainerJob::FinalizeRun => {}
+        }
+        format!("States.Array({})", args.join(", "))
+    }
+
+    /// The environment variables that carry the parameters of the run.
+    fn parameter_variables(&self) -> Vec<Json> {
+        let variables = self.graph.parameters.iter().map(|input| {
+            let name = &input.name;
+            let field = if name.contains('-') {
+                format!("['{name}']")
+            } else {
+                format!(".{name}")
+            };
+            let value = format!("States.Format('{{}}', $.parameters{field})");
+            json!({ "Name": variable(&input.name), "Value.$": value })
+        });
+        variables.collect()
     }
 }
 

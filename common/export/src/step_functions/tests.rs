@@ -201,7 +201,7 @@ fn logical_time_and_run_limits_are_refused() {
     ] {
         let refused = machine(&format!("{keys}\nsteps: {{a: {{command: x}}}}")).expect_err(keys);
         assert_eq!(
-            Vec::from_iter(refused.iter().map(|it| it.element.name())),
+            Vec::from_iter(refused.iter().map(|refusal| refusal.element.name())),
             [name]
         );
     }

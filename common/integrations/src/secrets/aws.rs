@@ -10,8 +10,27 @@ use crate::http::{BlockingHttpClient, HttpError, post};
 const SERVICE: &str = "secretsmanager";
 const DEFAULT_REGION: &str = "us-east-1";
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AwsError {
+    #[error("{0}")]
+    Client(HttpError),
+    #[error(
+        "invalid AWS region `{}`; use a name such as `eu-west-1`, or omit `region` and set \
+         AWS_REGION where the step runs",
+        .region.escape_debug()
+    )]
+    InvalidRegion { region: String },
+    #[error("cannot load AWS credentials: {0}")]
+    Credentials(HttpError),
+    /// `reason` is the service's own message, if it has sent one.
+    #[error("{url}: {reason}")]
+    Request { url: String, reason: String },
+    #[error("the AWS secret is binary, but only text secrets are supported")]
+    Binary,
+}
+
 /// A client for one region.
-pub struct SecretsManager {
+pub(crate) struct SecretsManager {
     http: BlockingHttpClient,
     region: String,
     url: String,
@@ -21,8 +40,8 @@ pub struct SecretsManager {
 impl SecretsManager {
     /// Uses the standard AWS credential chain: environment, web identity, container or instance. An
     /// empty region means that of the environment.
-    pub fn open(region: &str) -> Result<Self, String> {
-        let http = BlockingHttpClient::new().map_err(|error| error.message)?;
+    pub fn open(region: &str) -> Result<Self, AwsError> {
+        let http = BlockingHttpClient::new().map_err(AwsError::Client)?;
         // Only the credentials of this store are used.
         let builder = AmazonS3Builder::from_env()
             .with_bucket_name("none")
@@ -32,25 +51,17 @@ impl SecretsManager {
             "" => configured.unwrap_or_else(|| DEFAULT_REGION.to_owned()),
             region if is_region(region) => region.to_owned(),
             region => {
-                return Err(format!(
-                    "invalid AWS region `{}`; use a name such as `eu-west-1`, or omit `region` and \
-                     set AWS_REGION where the step runs",
-                    region.escape_debug()
-                ));
+                let region = region.to_owned();
+                return Err(AwsError::InvalidRegion { region });
             }
         };
 
         let store = builder
             .with_region(&region)
             .build()
-            .map_err(|error| HttpError::from(error).message)?;
+            .map_err(|error| AwsError::Client(error.into()))?;
         let credential = http.block_on(store.credentials().get_credential());
-        let credential = credential.map_err(|error| {
-            format!(
-                "cannot load AWS credentials: {}",
-                HttpError::from(error).message
-            )
-        })?;
+        let credential = credential.map_err(|error| AwsError::Credentials(error.into()))?;
         let url = ["AWS_ENDPOINT_URL_SECRETS_MANAGER", "AWS_ENDPOINT_URL"]
             .into_iter()
             .find_map(|name| env::var(name).ok().filter(|url| !url.is_empty()))
@@ -64,25 +75,28 @@ impl SecretsManager {
     }
 
     /// The text of a secret.
-    pub fn get(&self, id: &str) -> Result<String, String> {
+    pub fn get(&self, id: &str) -> Result<String, AwsError> {
         let headers = [
             ("content-type", "application/x-amz-json-1.1"),
             ("x-amz-target", "secretsmanager.GetSecretValue"),
         ];
         let request = post(&self.url, &headers, &json!({ "SecretId": id }));
-        let mut request = request.map_err(|error| error.message)?;
+        let mut request = request.map_err(AwsError::Client)?;
         AwsAuthorizer::new(&self.credential, SERVICE, &self.region)
             .try_authorize(&mut request, None)
-            .map_err(|error| HttpError::from(error).message)?;
+            .map_err(|error| AwsError::Client(error.into()))?;
         let response = self.http.fetch_json(request).map_err(|error| {
             let message = ["Message", "message", "__type"]
                 .iter()
                 .find_map(|key| error.body[key].as_str().map(str::to_owned));
-            format!("{}: {}", self.url, message.unwrap_or(error.message))
+            AwsError::Request {
+                url: self.url.clone(),
+                reason: message.unwrap_or(error.message),
+            }
         })?;
         match &response["SecretString"] {
             Json::String(text) => Ok(text.clone()),
-            _ => Err("the AWS secret is binary, but only text secrets are supported".to_owned()),
+            _ => Err(AwsError::Binary),
         }
     }
 }

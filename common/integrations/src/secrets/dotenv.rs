@@ -27,10 +27,11 @@ pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values 
     let mut budget = EXPANDED_BYTES_MAX;
     while !rest.is_empty() {
         let (line, next) = first_line(rest);
-        let entry = line
-            .split_once('=')
-            .filter(|_| !line.trim_start().starts_with('#'));
-        let Some((name, plain)) = entry else {
+        if line.trim_start().starts_with('#') {
+            rest = next;
+            continue;
+        }
+        let Some((name, plain)) = line.split_once('=') else {
             rest = next;
             continue;
         };
@@ -49,7 +50,7 @@ pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values 
         let lookup = |name: &str| {
             values
                 .get(name)
-                .map_or_else(|| lookup_env(name), |it| it.clone().ok())
+                .map_or_else(|| lookup_env(name), |defined| defined.clone().ok())
         };
 
         let value = match quote {

@@ -2,6 +2,7 @@
 //! logged to it when the run ends.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use dagmar_common::context::{RunContext, ServiceAddress};
 use dagmar_common::error::{Code, Error};
@@ -34,12 +35,12 @@ pub fn start_run(
         return Ok(Vec::new());
     };
     let create = || {
-        let server = WebUrl::parse(&url).map_err(|reason| delivery_error(&reason.to_string()))?;
+        let server = WebUrl::parse(&url).map_err(delivery_error)?;
         MlflowClient::new(&server, MlflowCredentials::FromEnvironment)
             .and_then(|mlflow| {
                 mlflow.create_run(experiment(tag), name, milliseconds(clock::wall()))
             })
-            .map_err(|reason| delivery_error(&reason))
+            .map_err(delivery_error)
     };
 
     let run = tracker.mlflow_run_id.clone().map_or_else(create, Ok)?;
@@ -81,8 +82,7 @@ impl RunSink for Tracker {
             DestinationOrigin::Run => (MlflowCredentials::None, existing_run),
         };
 
-        let failed = |reason: String| delivery_error(&reason);
-        let mlflow = MlflowClient::new(&self.url, credentials).map_err(failed)?;
+        let mlflow = MlflowClient::new(&self.url, credentials).map_err(delivery_error)?;
         let record = run.record;
         let name = run.record.run_id.as_str();
         let id = match existing_run {
@@ -94,7 +94,7 @@ impl RunSink for Tracker {
                     name,
                     milliseconds(record.submitted_at),
                 )
-                .map_err(failed)?,
+                .map_err(delivery_error)?,
         };
 
         // Finish the run even if the server rejects a metric.
@@ -108,7 +108,7 @@ impl RunSink for Tracker {
         let ended = milliseconds(record.ended_at.unwrap_or(record.submitted_at));
         mlflow
             .finish_run(&id, name, status, ended)
-            .map_err(failed)?;
+            .map_err(delivery_error)?;
         logged
     }
 }
@@ -119,19 +119,22 @@ impl RunSink for Tracker {
 /// MLflow has one series for each key. The key is therefore `STEP/NAME` for an item or an iteration,
 /// and for a name that several steps record.
 fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<(), Error> {
-    let failed = |reason: String| delivery_error(&reason);
     let is_item = |path: &str| wildcard_path(path) != path;
     let mut steps_by_name = BTreeMap::<String, u32>::new();
     run.for_each_node(|node| {
+        if is_item(&node.path) {
+            return Ok(());
+        }
         let names = node
             .outputs
             .iter()
             .filter_map(|(key, _)| OutputKind::Metric.name_in(key));
-        for name in names.filter(|_| !is_item(&node.path)) {
+        for name in names {
             *step_metrics::entry(&mut steps_by_name, name) += 1;
         }
         Ok(())
     })?;
+
     let mut points = Vec::new();
     let mut parameters = BTreeMap::new();
     run.for_each_node(|node| {
@@ -143,7 +146,7 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
             source
                 .summary
                 .as_ref()
-                .is_some_and(|it| it.metrics.contains_key(name))
+                .is_some_and(|summary| summary.metrics.contains_key(name))
         };
 
         run.for_each_metric(&source, |value| {
@@ -171,15 +174,15 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
             if points.len() == METRICS_MAX {
                 mlflow
                     .log_metrics(id, &std::mem::take(&mut points))
-                    .map_err(failed)?;
+                    .map_err(delivery_error)?;
             }
             Ok(())
         })
     })?;
-    mlflow.log_metrics(id, &points).map_err(failed)?;
+    mlflow.log_metrics(id, &points).map_err(delivery_error)?;
     mlflow
         .log_parameters(id, &Vec::from_iter(parameters))
-        .map_err(failed)
+        .map_err(delivery_error)
 }
 
 fn experiment(tag: &str) -> &str {
@@ -194,7 +197,7 @@ fn milliseconds(at: WallTime) -> i64 {
     at.0 / 1_000
 }
 
-fn delivery_error(reason: &str) -> Error {
+fn delivery_error(reason: impl Display) -> Error {
     Error::new(
         Code::Unreachable,
         format!("cannot send metrics to MLflow: {reason}"),

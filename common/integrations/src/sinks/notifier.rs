@@ -70,7 +70,7 @@ impl RunSink for Notifier {
             namespace: Namespace::DEFAULT,
             pipeline: run.pipeline.to_owned(),
             version: None,
-            partition: partition.map(|it| AlertPartition::Key(it.key.clone())),
+            partition: partition.map(|partition| AlertPartition::Key(partition.key.clone())),
             subject: AlertSubject::Ended { summary, failures },
         };
         self.notify(&alert_message(&alert, None, None))
@@ -120,7 +120,7 @@ fn in_namespace(mut message: Json, namespace: &Namespace) -> Json {
 pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&str>) -> Json {
     let (kind, name) = alert
         .run()
-        .map_or(("pipeline", &*alert.pipeline), |it| ("run", it.as_str()));
+        .map_or(("pipeline", &*alert.pipeline), |run| ("run", run.as_str()));
     let namespace = &alert.namespace;
     let query = if namespace.is_default() {
         String::new()
@@ -149,14 +149,14 @@ pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&st
             let failed: Vec<String> = failures
                 .steps
                 .iter()
-                .map(|it| format_step_path(it))
+                .map(|path| format_step_path(path))
                 .collect();
             message["run"] = summary_json(summary);
             message["step"] = json!(failed.first());
             message["error"] = json!(
                 [&failures.error, &summary.reason]
                     .into_iter()
-                    .find(|it| !it.is_empty())
+                    .find(|text| !text.is_empty())
             );
             message["failed"] = json!(failed);
             "run.ended"
@@ -203,7 +203,7 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
                 let steps: Vec<_> = failures
                     .steps
                     .iter()
-                    .map(|it| format_step_path(it))
+                    .map(|path| format_step_path(path))
                     .collect();
                 text += &format!(": {}", steps.join(", "));
             }

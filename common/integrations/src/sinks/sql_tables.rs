@@ -14,7 +14,7 @@ use dagmar_storage::tree::StoreLister;
 
 use super::{EndedRun, RunSink};
 use crate::sql::ColumnType::{Integer, Real, Text, Time};
-use crate::sql::{self, Database, Row, RowSink, Table};
+use crate::sql::{self, Database, Row, RowSink, SqlError, Table};
 
 /// The tables that docs/guides/integrations.md describes. Columns are only ever added at the end.
 const TABLES: [Table; 6] = [
@@ -105,21 +105,27 @@ impl RunSink for Database {
     }
 }
 
-fn emit_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), String> {
+fn emit_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), SqlError> {
     match table {
         "runs" => emit(run_row(run.record, run.pipeline)),
         "parameters" => emit_parameter_rows(run.record, emit),
-        "metrics" => emit_metric_rows(run, emit).map_err(|error| error.to_string()),
-        "files" => emit_file_rows(run, emit).map_err(|error| error.to_string()),
-        _ => {
-            let result = run.for_each_node(|node| {
-                let mut rows = node_rows(run.record.run_id.as_str(), node, table).into_iter();
-                rows.try_for_each(&mut *emit)
-                    .map_err(|reason| Error::new(Code::Unreachable, reason))
-            });
-            result.map_err(|error| error.to_string())
-        }
+        "metrics" => emit_metric_rows(run, emit).map_err(SqlError::Rows),
+        "files" => emit_file_rows(run, emit).map_err(SqlError::Rows),
+        _ => emit_node_rows(run, table, emit).map_err(SqlError::Rows),
     }
+}
+
+fn emit_node_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), Error> {
+    run.for_each_node(|node| {
+        for row in node_rows(run.record.run_id.as_str(), node, table) {
+            emit(row).map_err(write_error)?;
+        }
+        Ok(())
+    })
+}
+
+fn write_error(error: SqlError) -> Error {
+    Error::new(Code::Unreachable, error.to_string())
 }
 
 fn run_row(record: &RunRecord, pipeline: &str) -> Row {
@@ -140,7 +146,7 @@ fn run_row(record: &RunRecord, pipeline: &str) -> Row {
     ]
 }
 
-fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), String> {
+fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), SqlError> {
     let find = |values: &[(std::sync::Arc<str>, Value)], name: &str| {
         let found = values.iter().find(|(known, _)| **known == *name);
         found.map(|(_, value)| value.unquoted())
@@ -183,7 +189,7 @@ fn emit_metric_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> 
                     source.attempt.map(|attempt| attempt.number.to_string()),
                     (value.time.0 > 0).then(|| value.time.rfc3339()),
                 ];
-                emit(row).map_err(|reason| Error::new(Code::Unreachable, reason))
+                emit(row).map_err(write_error)
             })
         })
     })
@@ -208,7 +214,7 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
                 Some(hash),
                 Some(size),
             ])
-            .map_err(|reason| Error::new(Code::Unreachable, reason))
+            .map_err(write_error)
         };
 
         let artifacts = artifacts_in(&node.outputs);
@@ -216,9 +222,13 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
             emit_file(&display_path(path), content.hash, content.size)
         });
         match listed {
-            Err(error) if is_unavailable(&error) => artifacts
-                .iter()
-                .try_for_each(|it| emit_file(&display::artifact_name(it), it.hash(), it.size())),
+            Err(error) if is_unavailable(&error) => artifacts.iter().try_for_each(|artifact| {
+                emit_file(
+                    &display::artifact_name(artifact),
+                    artifact.hash(),
+                    artifact.size(),
+                )
+            }),
             listed => listed,
         }
     })

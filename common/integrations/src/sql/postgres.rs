@@ -13,7 +13,7 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::{Client, Config, Error, NoTls, Transaction};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::{ColumnType, Row, RowSource, Table};
+use super::{ColumnType, Row, RowSource, SqlError, Table};
 
 /// Serializes table creation: concurrent `CREATE TABLE IF NOT EXISTS` statements can fail.
 const SCHEMA_LOCK: &str = "SELECT pg_advisory_xact_lock(7420)";
@@ -28,9 +28,9 @@ pub fn replace(
     tables: &[Table],
     key: &str,
     rows: RowSource<'_>,
-) -> Result<(), String> {
+) -> Result<(), SqlError> {
     let runtime = Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| error.to_string())?;
+    let runtime = runtime.map_err(SqlError::Runtime)?;
     let session = Session {
         runtime,
         deadline: Instant::now() + TOTAL_TIMEOUT,
@@ -38,9 +38,9 @@ pub fn replace(
     let mut client = session.connect(config)?;
     let transaction = session.block_on(client.transaction())?;
     session.block_on(transaction.batch_execute(SCHEMA_LOCK))?;
-    tables
-        .iter()
-        .try_for_each(|table| replace_rows(&session, &transaction, table, key, rows))?;
+    for table in tables {
+        replace_rows(&session, &transaction, table, key, rows)?;
+    }
     session.block_on(transaction.commit())
 }
 
@@ -51,7 +51,7 @@ struct Session {
 }
 
 impl Session {
-    fn connect(&self, config: &Config) -> Result<Client, String> {
+    fn connect(&self, config: &Config) -> Result<Client, SqlError> {
         // Only `sslmode=require` asks for encryption; the certificate then has to be valid.
         if config.get_ssl_mode() == SslMode::Require {
             let (client, connection) = self.block_on(config.connect(tls_connector()?))?;
@@ -63,30 +63,27 @@ impl Session {
         Ok(client)
     }
 
-    fn block_on<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
+    fn block_on<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, SqlError> {
         if Instant::now() > self.deadline {
-            return Err(format!("timed out after {} s", TOTAL_TIMEOUT.as_secs()));
+            return Err(SqlError::TimedOut(TOTAL_TIMEOUT));
         }
         match self
             .runtime
             .block_on(async { tokio::time::timeout(STATEMENT_TIMEOUT, work).await })
         {
-            Ok(result) => result.map_err(|error| describe_error(&error)),
-            Err(_) => Err(format!(
-                "no response within {} s",
-                STATEMENT_TIMEOUT.as_secs()
-            )),
+            Ok(result) => result.map_err(SqlError::Postgres),
+            Err(_) => Err(SqlError::NoResponse(STATEMENT_TIMEOUT)),
         }
     }
 }
 
-fn tls_connector() -> Result<MakeRustlsConnect, String> {
+fn tls_connector() -> Result<MakeRustlsConnect, SqlError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let provider = Arc::new(aws_lc_rs::default_provider());
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.map_err(|error| error.to_string())?;
+    let config = config.map_err(SqlError::Tls)?;
     Ok(MakeRustlsConnect::new(
         config.with_root_certificates(roots).with_no_client_auth(),
     ))
@@ -98,7 +95,7 @@ fn replace_rows(
     table: &Table,
     key: &str,
     rows: RowSource<'_>,
-) -> Result<(), String> {
+) -> Result<(), SqlError> {
     session.block_on(transaction.batch_execute(&table.create_statement(type_name)))?;
     session.block_on(transaction.batch_execute(&table.index_statement()))?;
     session.block_on(transaction.execute(&table.delete_statement("$1"), &[&key]))?;

@@ -4,22 +4,38 @@ use std::time::Duration;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, params_from_iter};
 
-use super::{ColumnType, RowSource, Table};
+use super::{ColumnType, RowSource, SqlError, Table};
 
 /// How long to wait for other writers.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub fn replace(path: &str, tables: &[Table], key: &str, rows: RowSource<'_>) -> Result<(), String> {
-    let describe = |error: rusqlite::Error| format!("{path}: {error}");
-    let mut database = Connection::open(path).map_err(describe)?;
-    database.busy_timeout(BUSY_TIMEOUT).map_err(describe)?;
-    let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate);
-    let transaction = transaction.map_err(describe)?;
+pub fn replace(
+    path: &str,
+    tables: &[Table],
+    key: &str,
+    rows: RowSource<'_>,
+) -> Result<(), SqlError> {
+    replace_in_transaction(path, tables, key, rows).map_err(|error| SqlError::InFile {
+        path: path.to_owned(),
+        error: Box::new(error),
+    })
+}
+
+fn replace_in_transaction(
+    path: &str,
+    tables: &[Table],
+    key: &str,
+    rows: RowSource<'_>,
+) -> Result<(), SqlError> {
+    let mut database = Connection::open(path)?;
+    database.busy_timeout(BUSY_TIMEOUT)?;
+
+    let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate)?;
     for table in tables {
-        replace_rows(&transaction, table, key, rows)
-            .map_err(|reason| format!("{path}: {reason}"))?;
+        replace_rows(&transaction, table, key, rows)?;
     }
-    transaction.commit().map_err(describe)
+    transaction.commit()?;
+    Ok(())
 }
 
 fn replace_rows(
@@ -27,17 +43,11 @@ fn replace_rows(
     table: &Table,
     key: &str,
     rows: RowSource<'_>,
-) -> Result<(), String> {
-    let describe = |error: rusqlite::Error| error.to_string();
-    transaction
-        .execute(&table.create_statement(type_name), [])
-        .map_err(describe)?;
-    transaction
-        .execute(&table.index_statement(), [])
-        .map_err(describe)?;
-    transaction
-        .execute(&table.delete_statement("?1"), [key])
-        .map_err(describe)?;
+) -> Result<(), SqlError> {
+    transaction.execute(&table.create_statement(type_name), [])?;
+    transaction.execute(&table.index_statement(), [])?;
+    transaction.execute(&table.delete_statement("?1"), [key])?;
+
     let names: Vec<_> = table
         .columns
         .iter()
@@ -49,12 +59,10 @@ fn replace_rows(
         "INSERT INTO \"{}\" ({names}) VALUES ({placeholders})",
         table.name
     );
-    let mut insert = transaction.prepare(&insert).map_err(describe)?;
+    let mut insert = transaction.prepare(&insert)?;
     rows(table, &mut |row| {
-        insert
-            .execute(params_from_iter(row))
-            .map(|_| ())
-            .map_err(describe)
+        insert.execute(params_from_iter(row))?;
+        Ok(())
     })
 }
 

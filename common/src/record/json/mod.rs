@@ -137,7 +137,8 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         }
         self.json.object_field("environments")?;
         for blob in &self.environments {
-            let environment = (self.read_environment)(*blob).map(|it| it.to_json());
+            let environment =
+                (self.read_environment)(*blob).map(|environment| environment.to_json());
             self.json.key(&HostEnvironment::run_log_key(*blob))?;
             self.json.value(&environment.unwrap_or_default())?;
         }

@@ -8,9 +8,9 @@ use super::step_index::step_type;
 use super::{JsonWriter, RunLogHeader};
 use crate::context::{RunContext, ServiceAddress, StoreConfig};
 use crate::graph::{
-    Backoff, Branch, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind, Function,
-    Graph, ItemSource, MapItems, NodeKind, ParameterKind, Section, Shell, StepArgument, Task,
-    TaskCommand, TaskEnvironment,
+    Backoff, Branch, Composite, CompositeMode, Condition, Dimension, DimensionValues,
+    DynamicSection, EdgeKind, FailureAllowance, Function, Graph, ItemSource, MapItems, NodeKind,
+    ParameterKind, Return, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment,
 };
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::plugin::Plugin;
@@ -197,9 +197,9 @@ fn write_section<W: Write>(
     )?;
     json.text_field("name", if is_root { &graph.name } else { "" })?;
     json.text_field("description", if is_root { &graph.description } else { "" })?;
-    match graph.time_limit.filter(|_| is_root) {
-        Some(limit) => json.field("max_time", limit.0 / 1_000_000)?,
-        None => json.field("max_time", "null")?,
+    match graph.time_limit {
+        Some(limit) if is_root => json.field("max_time", limit.0 / 1_000_000)?,
+        _ => json.field("max_time", "null")?,
     }
 
     json.text_field("internal_branch_name", branch)?;
@@ -307,7 +307,38 @@ fn write_step<W: Write>(
 }
 
 fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
-    match &task.function {
+    write_function(json, &task.function)?;
+    if let Some(poll) = task.poll {
+        json.object_field("poll")?;
+        for (key, text) in poll.keys() {
+            json.text_field(key, &text)?;
+        }
+        json.end_object()?;
+    }
+
+    write_returns(json, &task.returns)?;
+    if let Some(arguments) = &task.arguments {
+        write_with(json, arguments)?;
+    }
+    write_environment(json, &task.environment)?;
+    if !task.catalog.is_empty() {
+        json.object_field("catalog")?;
+        write_strings(json, "get", &task.catalog.get)?;
+        write_strings(json, "put", &task.catalog.put)?;
+        json.end_object()?;
+    }
+
+    write_retry_policy(json, task)?;
+    if let Some(limit) = task.time_limit {
+        json.text_field("timeout", &display::format_span(limit))?;
+    }
+    json.object_field("resources")?;
+    json.field("cpus", f64::from(task.resources.cpu_millis) / 1_000.0)?;
+    json.end_object()
+}
+
+fn write_function<W: Write>(json: &mut JsonWriter<W>, function: &Function) -> io::Result<()> {
+    match function {
         Function::Process(TaskCommand::Argv(argv)) => {
             json.text_field("command_type", "shell")?;
             write_strings(json, "command", argv)?;
@@ -336,46 +367,25 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
         }
         Function::Noop => json.text_field("command_type", "noop")?,
     }
+    Ok(())
+}
 
-    if let Some(poll) = task.poll {
-        json.object_field("poll")?;
-        poll.keys()
-            .try_for_each(|(key, text)| json.text_field(key, &text))?;
-        json.end_object()?;
+fn write_returns<W: Write>(json: &mut JsonWriter<W>, returns: &[Return]) -> io::Result<()> {
+    if returns.is_empty() {
+        return Ok(());
     }
 
-    if !task.returns.is_empty() {
-        json.array_field("returns")?;
-        for value in &task.returns {
-            json.begin_object()?;
-            json.text_field("name", &value.name)?;
-            json.text_field("kind", value.kind.as_str())?;
-            if value.declared_type != ParameterKind::Any {
-                json.text_field("type", value.declared_type.as_str())?;
-            }
-            json.end_object()?;
+    json.array_field("returns")?;
+    for value in returns {
+        json.begin_object()?;
+        json.text_field("name", &value.name)?;
+        json.text_field("kind", value.kind.as_str())?;
+        if value.declared_type != ParameterKind::Any {
+            json.text_field("type", value.declared_type.as_str())?;
         }
-        json.end_array()?;
-    }
-
-    if let Some(arguments) = &task.arguments {
-        write_with(json, arguments)?;
-    }
-    write_environment(json, &task.environment)?;
-    if !task.catalog.is_empty() {
-        json.object_field("catalog")?;
-        write_strings(json, "get", &task.catalog.get)?;
-        write_strings(json, "put", &task.catalog.put)?;
         json.end_object()?;
     }
-
-    write_retry_policy(json, task)?;
-    if let Some(limit) = task.time_limit {
-        json.text_field("timeout", &display::format_span(limit))?;
-    }
-    json.object_field("resources")?;
-    json.field("cpus", f64::from(task.resources.cpu_millis) / 1_000.0)?;
-    json.end_object()
+    json.end_array()
 }
 
 fn write_environment<W: Write>(
@@ -460,6 +470,19 @@ fn write_composite<W: Write>(
     if let Some(max) = composite.max_parallel() {
         json.field("max_parallel", max)?;
     }
+    write_mode(json, graph, composite, internal_name)
+}
+
+fn write_mode<W: Write>(
+    json: &mut JsonWriter<W>,
+    graph: &Graph,
+    composite: &Composite,
+    internal_name: &str,
+) -> io::Result<()> {
+    let write_body = |json: &mut JsonWriter<W>, body: SectionNo, key: &str| -> io::Result<()> {
+        json.key("branch")?;
+        write_section(json, graph, body, &format!("{internal_name}.{key}"))
+    };
 
     match &composite.mode {
         CompositeMode::Map {
@@ -472,39 +495,19 @@ fn write_composite<W: Write>(
         } => {
             write_items(json, items)?;
             if let Some(allowance) = allowance {
-                match allowance.max {
-                    Some(max) => json.field("allow_failures", max)?,
-                    None => json.text_field("allow_failures", "all")?,
-                }
-                json.text_field("failures_as", &allowance.failures_as)?;
+                write_allowance(json, allowance)?;
             }
-
             write_optional(json, "index_as", index_as.as_deref())?;
-            write_optional(
-                json,
-                "reducer",
-                reducer.and_then(|section| reducer_of(graph, section)),
-            )?;
-            json.key("branch")?;
-            write_section(
-                json,
-                graph,
-                *body,
-                &format!("{internal_name}.map_variable_placeholder"),
-            )
+            let reducer = reducer.and_then(|section| reducer_of(graph, section));
+            write_optional(json, "reducer", reducer)?;
+            write_body(json, *body, "map_variable_placeholder")
         }
         CompositeMode::Parallel { branches, .. } => {
             write_branches(json, graph, branches, internal_name)
         }
         CompositeMode::Nested { body, arguments } => {
             write_arguments(json, arguments)?;
-            json.key("branch")?;
-            write_section(
-                json,
-                graph,
-                *body,
-                &format!("{internal_name}.{}", composite.frame_key(0, *body)),
-            )
+            write_body(json, *body, &composite.frame_key(0, *body))
         }
         CompositeMode::Dynamic {
             parameter,
@@ -514,12 +517,7 @@ fn write_composite<W: Write>(
         } => {
             json.text_field("from", parameter)?;
             write_arguments(json, arguments)?;
-            json.object_field("branches")?;
-            for dynamic in sections {
-                json.key(&dynamic.source_digest.to_string())?;
-                write_section(json, graph, dynamic.body, &format!("{internal_name}.dag"))?;
-            }
-            json.end_object()
+            write_dynamic_sections(json, graph, sections, internal_name)
         }
         CompositeMode::Conditional {
             parameter,
@@ -539,15 +537,34 @@ fn write_composite<W: Write>(
             json.field("max_iterations", max_iterations)?;
             write_optional(json, "break_on", break_on.as_deref())?;
             write_optional(json, "index_as", index_as.as_deref())?;
-            json.key("branch")?;
-            write_section(
-                json,
-                graph,
-                *body,
-                &format!("{internal_name}.loop_variable_placeholder"),
-            )
+            write_body(json, *body, "loop_variable_placeholder")
         }
     }
+}
+
+fn write_allowance<W: Write>(
+    json: &mut JsonWriter<W>,
+    allowance: &FailureAllowance,
+) -> io::Result<()> {
+    match allowance.max {
+        Some(max) => json.field("allow_failures", max)?,
+        None => json.text_field("allow_failures", "all")?,
+    }
+    json.text_field("failures_as", &allowance.failures_as)
+}
+
+fn write_dynamic_sections<W: Write>(
+    json: &mut JsonWriter<W>,
+    graph: &Graph,
+    sections: &[DynamicSection],
+    internal_name: &str,
+) -> io::Result<()> {
+    json.object_field("branches")?;
+    for dynamic in sections {
+        json.key(&dynamic.source_digest.to_string())?;
+        write_section(json, graph, dynamic.body, &format!("{internal_name}.dag"))?;
+    }
+    json.end_object()
 }
 
 fn write_arguments<W: Write>(

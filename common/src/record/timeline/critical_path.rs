@@ -43,7 +43,7 @@ pub(super) fn critical_nodes(graph: &Graph, number: SectionNo, ends: &[NodeEnd])
     let ends_section = |node: NodeNo| {
         graph
             .condition(number, node)
-            .is_some_and(|it| it.ends_section)
+            .is_some_and(|condition| condition.ends_section)
     };
 
     let reached = || section.nodes().filter(|node| !end(*node).is_skipped);
@@ -54,7 +54,13 @@ pub(super) fn critical_nodes(graph: &Graph, number: SectionNo, ends: &[NodeEnd])
         .max();
     let mut latest_dependency: Vec<_> = section
         .nodes()
-        .map(|node| before_finalizers.filter(|_| ends_section(node)))
+        .map(|node| {
+            if ends_section(node) {
+                before_finalizers
+            } else {
+                None
+            }
+        })
         .collect();
     for node in section.nodes() {
         for target in section.edges(node).targets {

@@ -24,10 +24,8 @@ impl TimeRange {
         // The start of a running attempt is 0 until its worker reports it.
         let start = start_time(node, since).filter(|start| start.0 > 0);
         let is_decided = node.status.has_ended() && (start.is_some() || node.approval.is_some());
-        let bounds = Bounds {
-            start,
-            end: end_time(node).filter(|_| is_decided),
-        };
+        let end = if is_decided { end_time(node) } else { None };
+        let bounds = Bounds { start, end };
         if start.or(bounds.end) >= Some(since) {
             TimeRange {
                 current: bounds,

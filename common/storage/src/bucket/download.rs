@@ -185,7 +185,7 @@ impl Transfer<'_> {
                     .store
                     .head(&self.url.key)
                     .await
-                    .is_ok_and(|it| !self.is_pinned(&it)) =>
+                    .is_ok_and(|current| !self.is_pinned(&current)) =>
             {
                 self.stale("has changed")
             }

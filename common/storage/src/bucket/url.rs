@@ -66,7 +66,9 @@ pub enum AllowedInputs {
 impl AllowedInputs {
     pub(super) fn check(&self, url: &ObjectUrl) -> Result<(), Error> {
         match self {
-            AllowedInputs::Below(prefixes) if !prefixes.iter().any(|it| it.contains(url)) => {
+            AllowedInputs::Below(prefixes)
+                if !prefixes.iter().any(|prefix| prefix.contains(url)) =>
+            {
                 let parent = ObjectUrl {
                     key: url.key.parent().unwrap_or_default(),
                     ..url.clone()

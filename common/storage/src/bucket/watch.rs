@@ -90,7 +90,9 @@ impl WatchedPrefix {
     ) -> Result<Vec<T>, Error> {
         let root = match allowed {
             AllowedPrefixes::Any => Some(self),
-            AllowedPrefixes::Below(prefixes) => prefixes.iter().find(|it| it.contains(self)),
+            AllowedPrefixes::Below(prefixes) => {
+                prefixes.iter().find(|prefix| prefix.contains(self))
+            }
         };
         match (root, self) {
             (Some(_), WatchedPrefix::Bucket(url)) => {
@@ -99,7 +101,8 @@ impl WatchedPrefix {
             (Some(WatchedPrefix::Directory(root)), WatchedPrefix::Directory(path)) => {
                 let mut selected = Vec::new();
                 let mut visit = |object| selected.extend(select(object));
-                let walked = open_below(root, path).and_then(|it| walk(&it, "", &mut visit));
+                let walked =
+                    open_below(root, path).and_then(|directory| walk(&directory, "", &mut visit));
                 walked.map_err(|errno| self.directory_error(errno))?;
                 Ok(selected)
             }
@@ -270,7 +273,7 @@ mod tests {
             ("file:///data/in/", "file:///data//in/./x", true),
             ("file:///data/in", "file:///data/inner", false),
         ] {
-            let [allowed, prefix] = [allowed, url].map(|it| WatchedPrefix::parse(it).unwrap());
+            let [allowed, prefix] = [allowed, url].map(|text| WatchedPrefix::parse(text).unwrap());
             assert_eq!(allowed.contains(&prefix), expected, "{url}");
         }
         for url in [
@@ -300,7 +303,7 @@ mod tests {
         let allowed = AllowedPrefixes::Below(vec![prefix("in")]);
         let list = |name| {
             prefix(name)
-                .list(&allowed, |it| Some(it.path))
+                .list(&allowed, |object| Some(object.path))
                 .map_err(|error| error.code)
         };
 

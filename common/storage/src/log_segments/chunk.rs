@@ -195,7 +195,7 @@ impl<'a> Iterator for ChunkRecords<'a> {
         self.rest = rest;
         let mut others = [LogStream::Stderr, LogStream::Metrics].into_iter();
         let stream = others
-            .find(|it| stream_number(*it) == *stream)
+            .find(|candidate| stream_number(*candidate) == *stream)
             .unwrap_or(LogStream::Stdout);
         Some(LogText {
             stream,

@@ -76,7 +76,9 @@ pub fn read(
         range,
         &mut |_, chunk_fence, records| {
             if chunk_fence == fence {
-                records.for_each(&mut *visit);
+                for text in records {
+                    visit(text);
+                }
             }
         },
     )
@@ -91,7 +93,9 @@ pub fn search(
 ) -> Result<(), LogSegmentError> {
     search_chunks(directory, |_, _, chunk_fence, records| {
         if chunk_fence == fence {
-            records.for_each(&mut *visit);
+            for text in records {
+                visit(text);
+            }
         }
     })
 }

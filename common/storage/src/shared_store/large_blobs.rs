@@ -60,8 +60,9 @@ impl SharedStore {
         path: &Path,
         size: u64,
     ) -> Result<Result<(), StoreError>, Error> {
-        let Some(directory) = self.directory.as_ref().filter(|_| size > PART_BYTES) else {
-            return self.write(key, path).await;
+        let directory = match &self.directory {
+            Some(directory) if size > PART_BYTES => directory,
+            _ => return self.write(key, path).await,
         };
         let source = File::open(path).map_err(|error| Error::storage("read", path, &error))?;
         let to = directory.join(key.as_ref());

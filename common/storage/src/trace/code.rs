@@ -39,22 +39,22 @@ impl TracedCode {
             };
             let is_source = || path.as_path().extension() == Some(OsStr::new("py"));
             let hash = match observed {
-                Observation::Module(hash) => Some(*hash),
+                Observation::Module(hash) => *hash,
                 // Another loader may have imported it, and then it can name tasks.
                 Observation::State(state) if path.is_in_project() && is_source() => {
-                    state.hash().filter(|_| !is_installed(path))
+                    match state.hash() {
+                        Some(hash) if !is_installed(path) => hash,
+                        _ => continue,
+                    }
                 }
-                _ => None,
+                _ => continue,
             };
 
-            if let Some(hash) = hash {
-                modules.push(ImportedModule {
-                    path: path.as_path(),
-                    hash,
-                });
-                are_only_imported
-                    .push(same.len() == 1 && matches!(observed, Observation::Module(_)));
-            }
+            modules.push(ImportedModule {
+                path: path.as_path(),
+                hash,
+            });
+            are_only_imported.push(same.len() == 1 && matches!(observed, Observation::Module(_)));
         }
 
         if !are_only_imported.contains(&true) || modules.len() > MODULES_MAX {
@@ -64,7 +64,7 @@ impl TracedCode {
         let found = found
             .iter()
             .zip(are_only_imported)
-            .map(|(it, counts)| it.clone().filter(|_| counts));
+            .map(|(fingerprint, counts)| if counts { fingerprint.clone() } else { None });
         let paths = modules.iter().map(|module| TracedPath::new(module.path));
         TracedCode {
             entry,

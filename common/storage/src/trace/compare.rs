@@ -77,7 +77,9 @@ impl Comparison {
 
             match input.changes(view, salt).map(refine) {
                 Some(changes) => comparison.add(changes),
-                None => _ = comparison.unknown.get_or_insert_with(|| input.path.clone()),
+                None => {
+                    comparison.unknown.get_or_insert_with(|| input.path.clone());
+                }
             }
             if comparison.changes.len() == CHANGES_MAX {
                 break;
@@ -166,7 +168,7 @@ impl Listing {
         let only_in = |names: &[EntryName], others: &[EntryName], change: fn(_) -> _| {
             let names = names
                 .iter()
-                .filter(|it| self.counts(it) && others.binary_search(it).is_err());
+                .filter(|name| self.counts(name) && others.binary_search(name).is_err());
             names
                 .take(CHANGES_MAX)
                 .map(|name| change(path.join(name)))

@@ -63,7 +63,7 @@ impl StepKey {
         let changed = self
             .parts
             .keys()
-            .filter(|it| self.parts.get(it) != other.parts.get(it));
+            .filter(|name| self.parts.get(name) != other.parts.get(name));
         changed
             .chain(added)
             .filter(|part| self.salt == other.salt || !part.is_salted())

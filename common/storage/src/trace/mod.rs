@@ -202,8 +202,8 @@ impl Trace {
 
     pub fn load_shared_inputs(&self, source: &dyn BlobSource) -> Result<SharedInputs, Error> {
         self.shared_inputs
-            .map_or(Ok(SharedInputs::default()), |it| {
-                SharedInputs::load(source, it)
+            .map_or(Ok(SharedInputs::default()), |blob| {
+                SharedInputs::load(source, blob)
             })
     }
 

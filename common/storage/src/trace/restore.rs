@@ -57,9 +57,9 @@ impl Restoration {
             }
 
             let entry = stored.get(path.as_path()).filter(|entry| {
-                entry
-                    .content()
-                    .is_some_and(|it| it.is_available() && write.state.hash() == Some(it.hash))
+                entry.content().is_some_and(|content| {
+                    content.is_available() && write.state.hash() == Some(content.hash)
+                })
             });
             let needs_content = !matches!(
                 write.state,

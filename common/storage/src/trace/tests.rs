@@ -168,7 +168,9 @@ fn the_encoding_of_a_key_is_stable() {
 
 /// Restores a step that has deleted `old/` and written `out`, in a project with these files.
 fn restore(files: &[(&str, &str)]) -> Result<TempDir, Conflict> {
-    let (project, catalog, hashes) = (project(files), project(&[]), FileHashes::default());
+    let catalog = project(&[]);
+    let project = project(files);
+    let hashes = FileHashes::default();
     let store = BlobStore::open(catalog.path()).unwrap();
     let mut writer = store.writer().unwrap();
     let hash = Digest::of(b"new");

@@ -168,7 +168,7 @@ impl<'a> StoredContents<'a> {
             || self.store.read(hash).is_ok()
             || self
                 .packed(hash)
-                .is_some_and(|it| ContentReader::new(self.store).read(it).is_ok())
+                .is_some_and(|content| ContentReader::new(self.store).read(content).is_ok())
     }
 
     /// The place of this content in a pack.
@@ -185,7 +185,7 @@ impl<'a> StoredContents<'a> {
         let is_node = |blob: &Digest| {
             let mut start = [0; 6];
             let read =
-                File::open(self.store.path(*blob)).and_then(|mut it| it.read_exact(&mut start));
+                File::open(self.store.path(*blob)).and_then(|mut file| file.read_exact(&mut start));
             read.is_ok() && format::is_node_header(&start)
         };
 

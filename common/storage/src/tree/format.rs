@@ -158,11 +158,13 @@ impl EntryReader {
             let first = path_of(&leaves[*index].0);
             let next = leaves.get(index + 1);
             let contains =
-                |path: &Path| first <= path && next.is_none_or(|it| path < path_of(&it.0));
+                |path: &Path| first <= path && next.is_none_or(|leaf| path < path_of(&leaf.0));
             first.starts_with(path) || path.ancestors().any(contains)
         };
 
-        let needed = (0..leaves.len()).filter(is_needed).map(|it| leaves[it].1);
+        let needed = (0..leaves.len())
+            .filter(is_needed)
+            .map(|index| leaves[index].1);
         reader.leaves = needed.collect::<Vec<_>>().into_iter();
         Ok(reader)
     }
@@ -216,11 +218,9 @@ pub(crate) fn visit_node(
         Node::Branch(leaves) => Ok(leaves.into_iter().map(|(_, leaf)| leaf).collect()),
         Node::Leaf(leaf) => {
             for entry in leaf.into_entries() {
-                entry?
-                    .content()
-                    .and_then(BlobUse::of)
-                    .into_iter()
-                    .for_each(&mut *visit);
+                if let Some(used) = entry?.content().and_then(BlobUse::of) {
+                    visit(used);
+                }
             }
             Ok(Vec::new())
         }

@@ -101,7 +101,9 @@ impl Overlay {
     ) -> Result<Overlay, Error> {
         let mut heads = BinaryHeap::new();
         let mut roots = Vec::new();
-        for (layer, Layer { path, content }) in layers.filter(|it| it.overlaps(path)).enumerate() {
+        for (layer, Layer { path, content }) in
+            layers.filter(|layer| layer.overlaps(path)).enumerate()
+        {
             let (kind, rest) = match content {
                 LayerContent::File(content) => (EntryKind::File(content), Rest::None),
                 LayerContent::Tree(tree) => {
@@ -152,7 +154,7 @@ impl Overlay {
             let previous = self
                 .pending
                 .take()
-                .filter(|it| !entry.path.starts_with(&it.path));
+                .filter(|pending| !entry.path.starts_with(&pending.path));
             self.pending = Some(entry);
             if previous.is_some() {
                 return Ok(previous);

@@ -82,7 +82,8 @@ impl ArtifactLister for StoreLister<'_> {
         visit: FileVisitor<'_>,
     ) -> Result<(), Error> {
         let last = self.last.take();
-        let selection = match last.filter(|it| it.artifacts == artifacts && it.patterns == patterns)
+        let selection = match last
+            .filter(|selection| selection.artifacts == artifacts && selection.patterns == patterns)
         {
             Some(selection) => selection,
             None => Selection {

@@ -244,7 +244,8 @@ impl Tree {
         let mut path = path.to_owned();
         for _ in 0..LINKS_MAX {
             // Nothing is below a link, so a link on the path is the last entry that is not after it.
-            let before = &self.entries[..self.entries.partition_point(|it| *it.path <= *path)];
+            let before =
+                &self.entries[..self.entries.partition_point(|entry| *entry.path <= *path)];
             let above = before.last().filter(|entry| path.starts_with(&entry.path));
             let Some(Entry {
                 path: link,
@@ -369,7 +370,7 @@ impl Validator {
         if self
             .previous
             .as_ref()
-            .is_some_and(|it| **path < **it || path.starts_with(it))
+            .is_some_and(|previous| **path < **previous || path.starts_with(previous))
         {
             return reject("is out of order, repeated, or below a file or link");
         }
@@ -398,7 +399,9 @@ pub fn through_link(path: &Path, link: &Path, target: &Path) -> PathBuf {
         .chain(path.components().skip(link.iter().count()))
     {
         match component {
-            Component::ParentDir => _ = resolved.pop(),
+            Component::ParentDir => {
+                resolved.pop();
+            }
             Component::Normal(name) => resolved.push(name),
             _ => {}
         }
@@ -412,7 +415,7 @@ pub fn stays_inside(link: &Path, target: &Path) -> bool {
     let depth = link.components().count().saturating_sub(1);
     let mut components = target
         .components()
-        .filter(|it| *it != Component::CurDir)
+        .filter(|component| *component != Component::CurDir)
         .peekable();
     let mut up = 0;
     while components.next_if_eq(&Component::ParentDir).is_some() {

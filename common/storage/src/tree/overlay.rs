@@ -38,7 +38,7 @@ pub fn select(
         matches!(entry.kind, EntryKind::Link(_))
             && tree
                 .follow_links(&entry.path)
-                .is_some_and(|it| tree.below(&it).is_empty())
+                .is_some_and(|target| tree.below(&target).is_empty())
     };
 
     let dangling: Vec<usize> = (0..tree.entries.len())

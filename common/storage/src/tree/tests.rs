@@ -34,7 +34,7 @@ impl Fixture {
 
     /// `count` distinct files of 10 kB.
     fn write_many(&self, dir: &str, count: usize) {
-        for n in (0..count) {
+        for n in 0..count {
             self.write(format!("{dir}/{n:05}"), format!("{n:10}").repeat(1_000));
         }
     }
@@ -43,7 +43,7 @@ impl Fixture {
         let root = self.path(name);
         let mut sink = self.store.writer().unwrap();
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
-        for (_, file) in earlier.iter().flat_map(|it| it.tree.files()) {
+        for (_, file) in earlier.iter().flat_map(|stored| stored.tree.files()) {
             writer.reuse(file);
         }
 
@@ -108,7 +108,7 @@ impl Fixture {
         let texts = tree.entries().iter().map(|entry| {
             let text = entry
                 .content()
-                .map(|it| reader.read(it).unwrap())
+                .map(|content| reader.read(content).unwrap())
                 .unwrap_or_default();
             format!(
                 "{}={}",
@@ -475,7 +475,9 @@ fn any_part_of_a_large_listing_can_be_read_and_all_blobs_are_referenced() {
     }
 
     let mut visited = BTreeMap::new();
-    let mut visit = |used: BlobUse| _ = visited.insert(used.blob(), used);
+    let mut visit = |used: BlobUse| {
+        visited.insert(used.blob(), used);
+    };
     References::new(&fixture.store, &mut visit)
         .tree(stored.reference.root)
         .unwrap();

@@ -80,7 +80,7 @@ impl<'a> Unpacker<'a> {
             } else {
                 fs::symlink_metadata(root.join(path))
                     .ok()
-                    .map(|it| it.len())
+                    .map(|metadata| metadata.len())
             }
         };
 

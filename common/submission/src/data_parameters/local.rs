@@ -329,7 +329,7 @@ fn memo_dir() -> Option<PathBuf> {
     let variable = |name| {
         std::env::var_os(name)
             .map(PathBuf::from)
-            .filter(|it| it.is_absolute())
+            .filter(|path| path.is_absolute())
     };
     let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
     Some(cache.join("dagmar").join("hashes"))

@@ -37,7 +37,9 @@ impl<'a> Meter<'a> {
 
     /// Listings and repeated requests are not in the total, so they can make it be reached early.
     pub fn advance(&self, bytes: u64) {
-        self.update(|it| it.done_bytes = it.total_bytes.min(it.done_bytes + bytes));
+        self.update(|progress| {
+            progress.done_bytes = progress.total_bytes.min(progress.done_bytes + bytes)
+        });
     }
 
     fn update(&self, change: impl FnOnce(&mut DataProgress)) {

@@ -146,7 +146,9 @@ impl SubmissionBuilder<'_> {
                     Input::BucketDir(tree) => with_listing(name, tree.store_listing(sink)?),
                 };
 
-                listings.extend(listing.filter(|_| mode == DataMode::Listings));
+                if mode == DataMode::Listings {
+                    listings.extend(listing);
+                }
                 references.push(match marker {
                     Marker::Path { .. } => reference,
                     Marker::Pickle { type_name, .. } => DataRef::Object {
@@ -264,7 +266,8 @@ mod tests {
         )
         .unwrap();
         let project = ProjectDir::new(&root, None);
-        let paths = ["./data/raw/", "large", "small", ".", ".."].map(|it| data_path(&project, it));
+        let paths =
+            ["./data/raw/", "large", "small", ".", ".."].map(|path| data_path(&project, path));
         assert_eq!(
             paths,
             [

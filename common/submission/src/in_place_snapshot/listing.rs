@@ -82,7 +82,9 @@ impl<'a> Listing<'a> {
         let is_environment = |path: &&PathBuf| path.ends_with(GENERATED_MARKERS[0]);
         let environments = checkout.tracked.iter().filter(is_environment);
         let environments = environments.filter_map(|marker| marker.parent());
-        let environments: Vec<&Path> = environments.filter(|it| *it != Path::new("")).collect();
+        let environments: Vec<&Path> = environments
+            .filter(|directory| *directory != Path::new(""))
+            .collect();
         for path in &checkout.tracked {
             let location = self.root.join(path);
             if !path.iter().any(|name| is_skipped(name.as_bytes()))
@@ -135,7 +137,9 @@ impl<'a> Listing<'a> {
         for (name, kind) in entries {
             let path = directory.join(&name);
             let location = location.join(&name);
-            let is_tracked = scope.checkout.is_some_and(|it| it.tracked.contains(&path));
+            let is_tracked = scope
+                .checkout
+                .is_some_and(|checkout| checkout.tracked.contains(&path));
 
             // A tracked directory is a submodule.
             if is_tracked && !kind.is_dir()

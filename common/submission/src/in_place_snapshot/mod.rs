@@ -345,7 +345,9 @@ impl SnapshotWriter<'_> {
                 Ok(Source::Remembered(hash)) => {
                     writer.add_hashed(path, hash, size, is_executable)?
                 }
-                Ok(Source::Open(file)) => _ = writer.add_file(path, file)?,
+                Ok(Source::Open(file)) => {
+                    writer.add_file(path, file)?;
+                }
                 Ok(Source::HashOnly(hash)) => {
                     let location = FileLocation::Unstored;
                     let content = FileContent {

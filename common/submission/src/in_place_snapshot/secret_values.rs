@@ -42,7 +42,8 @@ impl SecretValues {
         }
         let mut bytes = Vec::new();
         // The snapshot reports a file that is unreadable.
-        let _ = regular_file::open(path).and_then(|it| it.take(bytes_max).read_to_end(&mut bytes));
+        let _ =
+            regular_file::open(path).and_then(|file| file.take(bytes_max).read_to_end(&mut bytes));
         let text = String::from_utf8_lossy(&bytes);
         self.0.iter().any(|value| text.contains(value.as_str()))
     }

@@ -74,7 +74,8 @@ impl Fixture {
             has_secret: &|_| false,
         };
         let mut written = None;
-        let mut write = |sink: &mut dyn BlobSink| writer.write(sink).map(|it| written = Some(it));
+        let mut write =
+            |sink: &mut dyn BlobSink| writer.write(sink).map(|snapshot| written = Some(snapshot));
         upload::into_store(&self.store, &|_| {}, &mut write).unwrap();
         let (stored, skipped) = written.unwrap();
         skipped.report(&mut gaps);
@@ -83,7 +84,12 @@ impl Fixture {
 
     fn paths(&self) -> String {
         let tree = self.snapshot().0.unwrap().tree;
-        Vec::from_iter(tree.entries().iter().map(|it| it.path.to_str().unwrap())).join(" ")
+        Vec::from_iter(
+            tree.entries()
+                .iter()
+                .map(|entry| entry.path.to_str().unwrap()),
+        )
+        .join(" ")
     }
 }
 

@@ -62,11 +62,11 @@ impl Failures {
             .rfind(|(frame, _)| is_below(&node.path, frame));
         let item = item.filter(|(_, label)| !label.is_empty());
         let last = node.attempts.last();
-        let reason = last
-            .and_then(|last| last.reason)
-            .filter(|_| node.reason.is_empty());
         let item = item.map(|(_, label)| Value::infer(label).raw_json().to_owned());
-        let reason = reason.map_or_else(|| node.reason.to_string(), display::exit_reason);
+        let reason = match last.and_then(|last| last.reason) {
+            Some(reason) if node.reason.is_empty() => display::exit_reason(reason),
+            _ => node.reason.to_string(),
+        };
         let last_lines = last.map_or("", |last| &*last.last_lines);
         let attempt = node.last_attempt();
         PrecedingResults::failure_json(&node.path, item.as_deref(), attempt, &reason, last_lines)

@@ -89,9 +89,10 @@ impl SubmissionBuilder<'_> {
                 let recorded = || {
                     self.service
                         .run_log(&run.run_id)
-                        .map(|it| it.record.context)
+                        .map(|log| log.record.context)
                 };
-                run.pipeline == file || recorded().is_ok_and(|it| it.pipeline_file == file)
+                run.pipeline == file
+                    || recorded().is_ok_and(|context| context.pipeline_file == file)
             });
         }
 
@@ -114,7 +115,9 @@ impl SubmissionBuilder<'_> {
     ) -> Result<CompiledPipeline, Error> {
         let full_graph = graph::decode(&pipeline.graph)
             .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-        let (from, inputs) = recorded.map(|it| (it.run, it.inputs)).unzip();
+        let (from, inputs) = recorded
+            .map(|recorded| (recorded.run, recorded.inputs))
+            .unzip();
         let mut inputs = inputs.unwrap_or_default();
         let explicit = source
             .arguments
@@ -241,7 +244,8 @@ fn under_scope_names(graph: &Graph, path: &str, recorded: &[(Arc<str>, Value)]) 
     let step = graph
         .resolve_path(path)
         .and_then(|components| components.last().copied());
-    let Some(NodeKind::Task(task)) = step.map(|it| graph.section(it.section).kind(it.node)) else {
+    let Some(NodeKind::Task(task)) = step.map(|step| graph.section(step.section).kind(step.node))
+    else {
         return recorded.to_vec();
     };
     let rename = |(name, value): &(Arc<str>, Value)| match graph.task(task).argument(name) {
@@ -354,7 +358,8 @@ impl SingleStep {
         let mut error = Error::new(Code::Usage, format!("{step} needs values from other steps"));
         for (name, source) in &missing {
             let mut steps = pipeline.steps();
-            let producer = steps.find(|(_, task)| task.returns.iter().any(|it| it.name == *source));
+            let producer = steps
+                .find(|(_, task)| task.returns.iter().any(|returned| returned.name == *source));
             let name = if parameter::is_hidden(name) {
                 "an argument".into()
             } else {
@@ -374,7 +379,11 @@ impl SingleStep {
             None => error.with_help("add --from RUN to use the inputs that it had in that run"),
         };
         let settable = missing.iter().find(|(name, _)| {
-            !parameter::is_hidden(name) && pipeline.parameters.iter().all(|it| it.name != *name)
+            !parameter::is_hidden(name)
+                && pipeline
+                    .parameters
+                    .iter()
+                    .all(|declared| declared.name != *name)
         });
         Err(match settable {
             Some((name, _)) => error.with_help(format!("add -p {name}=VALUE to give it a value")),
@@ -413,7 +422,7 @@ fn frame_values(
             let mut values = index(index_as);
             if !items
                 .item_names()
-                .all(|name| overrides.iter().any(|it| **it == *name))
+                .all(|name| overrides.iter().any(|overridden| **overridden == *name))
             {
                 values.extend(items::item_values(items, frame, outer, service)?);
             }
@@ -422,7 +431,7 @@ fn frame_values(
         CompositeMode::Loop { index_as, .. } => index(index_as),
         CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
             let value =
-                |argument: &StepArgument| argument.resolve(&|it| outer.get(it).cloned()).ok();
+                |argument: &StepArgument| argument.resolve(&|name| outer.get(name).cloned()).ok();
             arguments
                 .iter()
                 .filter_map(|argument| Some((argument.name().into(), value(argument)?)))

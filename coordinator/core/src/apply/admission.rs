@@ -125,10 +125,8 @@ impl State {
                 let due = deployment
                     .ticket
                     .and_then(|ticket| pipeline.take_due(ticket));
-                if let Some(key) = deployment
-                    .idempotency_key
-                    .as_ref()
-                    .filter(|_| run.generation == 0)
+                if let Some(key) = &deployment.idempotency_key
+                    && run.generation == 0
                 {
                     pipeline.remember_key(
                         key,
@@ -140,15 +138,19 @@ impl State {
                 // The retry of an old run may number its partition by another period.
                 let version = pipeline.versions.get(&deployment.version);
                 let is_same_period =
-                    version.is_none_or(|it| it.period == pipeline.settings.period());
-                let partition = context.partition.as_ref().filter(|_| is_same_period);
+                    version.is_none_or(|version| version.period == pipeline.settings.period());
+                let partition = if is_same_period {
+                    context.partition.as_ref()
+                } else {
+                    None
+                };
                 let admitted = AdmittedRun {
                     id: run.id.clone(),
                     partition: partition.map(|partition| PartitionNo(partition.number)),
                     backfill: due.as_ref().and_then(|due| due.backfill),
                     is_mocked: context.is_mocked(),
                     sees_whole_partition: partition
-                        .is_some_and(|it| it.end_time <= Some(entry.wall)),
+                        .is_some_and(|partition| partition.end_time <= Some(entry.wall)),
                 };
                 pipeline.record(&admitted, pipeline_run(run));
                 let runs = if due.is_some() {
@@ -171,7 +173,9 @@ impl State {
     pub(super) fn admit(&mut self, slot: u32, entry: EntryContext) {
         let run = self.runs.get_mut(slot);
         run.awaits_admission = false;
-        if let Some(limit) = run.graph.graph.time_limit.filter(|_| run.is_live()) {
+        if let Some(limit) = run.graph.graph.time_limit
+            && run.is_live()
+        {
             let event = TimerEvent::RunTimeLimit { run: run.number };
             run.time_limit_timer = self.timers.set(entry.now + limit, event);
         }
@@ -201,7 +205,7 @@ impl State {
 
             let blocking = self.deployments[&namespace]
                 .get(&name)
-                .map(|it| self.runs_blocking_children(it));
+                .map(|pipeline| self.runs_blocking_children(pipeline));
             self.admit_counted(blocking.unwrap_or_default(), entry);
         }
 
@@ -230,19 +234,25 @@ impl State {
     pub(super) fn release_from_pipeline(&mut self, slot: u32) {
         let run = self.runs.get(slot);
         let context = &run.context.fields;
-        let Some(name) = context.deployment.as_ref().map(|it| &it.pipeline) else {
+        let Some(name) = context
+            .deployment
+            .as_ref()
+            .map(|deployment| &deployment.pipeline)
+        else {
             return;
         };
 
         let released = self.deployments[&run.namespace].change(name, |pipeline, _| {
             let admitted = pipeline.release(run.number, run.status)?;
             pipeline.record(&admitted, pipeline_run(run));
-            if let Some(ended) = run.ended.filter(|_| !admitted.is_mocked) {
+            if let Some(ended) = run.ended
+                && !admitted.is_mocked
+            {
                 pipeline.results.record(run.status, run.submitted, ended);
             }
             let is_early = admitted
                 .partition
-                .is_some_and(|it| pipeline.will_schedule(it));
+                .is_some_and(|partition| pipeline.will_schedule(partition));
             Some((admitted, is_early))
         });
         let Some((admitted, is_early)) = released.flatten() else {
@@ -252,7 +262,11 @@ impl State {
             return;
         }
 
-        let first_start = context.first_submit_time.filter(|_| run.generation > 0);
+        let first_start = if run.generation > 0 {
+            context.first_submit_time
+        } else {
+            None
+        };
         let time = context
             .scheduled_time
             .or(first_start)
@@ -277,7 +291,7 @@ impl State {
                 } else {
                     let event = TriggerEvent::Success { upstream, run };
                     // A partition starts once, so it waits for the run that has all of its data.
-                    let partition = admitted.partition.filter(|_| !is_early);
+                    let partition = if is_early { None } else { admitted.partition };
                     pipeline.on_event(event, partition, last_ticket);
                 }
             });
@@ -293,14 +307,16 @@ fn pipeline_run(run: &RunRow) -> PipelineRun {
     } = &*run.context.fields;
     let is_triggered = deployment
         .as_ref()
-        .is_some_and(|it| it.ticket.is_some() && it.backfill.is_none());
+        .is_some_and(|deployment| deployment.ticket.is_some() && deployment.backfill.is_none());
     let is_open = partition
         .as_ref()
-        .is_some_and(|it| it.end_time > Some(run.submitted));
+        .is_some_and(|partition| partition.end_time > Some(run.submitted));
     PipelineRun {
         id: run.id.clone(),
         status: run.status,
-        version: deployment.as_ref().map_or(0, |it| it.version),
+        version: deployment
+            .as_ref()
+            .map_or(0, |deployment| deployment.version),
         submitted: run.submitted,
         is_early: is_open && !is_triggered,
     }

@@ -106,7 +106,10 @@ impl State {
         let scheduled = own_scheduled_time(context, run.generation);
 
         // A due run takes over the watch on its scheduled time, unless that has ended already.
-        let has_watch_ended = match (deployment.filter(|it| it.ticket.is_some()), scheduled) {
+        let has_watch_ended = match (
+            deployment.filter(|deployment| deployment.ticket.is_some()),
+            scheduled,
+        ) {
             (Some(deployment), Some(time)) => {
                 let namespace = run.namespace.clone();
                 let pipeline = deployment.pipeline.clone();
@@ -145,12 +148,12 @@ impl State {
         if recipients.is_empty() {
             return;
         }
-        let failures = match self.node_records(number).filter(|_| run.counts.failed > 0) {
-            Some(records) => {
+        let failures = match self.node_records(number) {
+            Some(records) if run.counts.failed > 0 => {
                 let searched = self.ruleset.alert_search_records as usize;
                 StepFailures::find(records.within_failures().take(searched))
             }
-            None => StepFailures::default(),
+            _ => StepFailures::default(),
         };
 
         let subject = AlertSubject::Ended {
@@ -212,7 +215,10 @@ impl State {
         let run = self.runs.get(slot);
         let is_held =
             run.paused_by.is_some() || matches!(run.stop, Some(StopReason::Cancelled { .. }));
-        let Some(deadline) = run.graph.graph.settings.deadline.filter(|_| !is_held) else {
+        if is_held {
+            return;
+        }
+        let Some(deadline) = run.graph.graph.settings.deadline else {
             return;
         };
 
@@ -232,8 +238,9 @@ impl State {
         name: &str,
         (scheduled, deadline): (WallTime, WallTime),
     ) {
-        let is_watched =
-            |it: &Arc<DeployedPipeline>| it.paused_by.is_none() && it.settings.deadline.is_some();
+        let is_watched = |pipeline: &Arc<DeployedPipeline>| {
+            pipeline.paused_by.is_none() && pipeline.settings.deadline.is_some()
+        };
         let Some(pipeline) = self.deployments[namespace]
             .get(name)
             .cloned()
@@ -275,12 +282,14 @@ impl State {
             id: self.next_alert_id(entry),
             time: entry.wall,
             namespace: run.namespace.clone(),
-            pipeline: truncated(deployment.map_or(run.pipeline_name(), |it| &it.pipeline)),
-            version: deployment.map(|it| it.version),
+            pipeline: truncated(
+                deployment.map_or(run.pipeline_name(), |deployment| &deployment.pipeline),
+            ),
+            version: deployment.map(|deployment| deployment.version),
             partition: context
                 .partition
                 .as_ref()
-                .map(|it| AlertPartition::Key(truncated(&it.key))),
+                .map(|partition| AlertPartition::Key(truncated(&partition.key))),
             subject,
         };
         self.raise(recipients, alert);
@@ -356,7 +365,7 @@ impl RunRow {
         let context = &self.context.fields;
         let settings = self.alert_settings();
         let mut recipients = settings
-            .map(|it| named_recipients(it, events))
+            .map(|settings| named_recipients(settings, events))
             .unwrap_or_default();
 
         // Also for a reproduction: any submitter can declare a run to be one.
@@ -396,12 +405,20 @@ impl RunRow {
                 None => String::new(),
             },
             submitted_at: self.submitted,
-            first_submitted_at: context.first_submit_time.filter(|_| self.generation > 0),
+            first_submitted_at: if self.generation > 0 {
+                context.first_submit_time
+            } else {
+                None
+            },
             ended_at: self.ended,
             counts: self.counts,
-            partition: partition.map(|it| it.key.clone()).unwrap_or_default(),
-            version: deployment.map_or(0, |it| it.version),
-            trigger: deployment.map(|it| it.trigger()).unwrap_or_default(),
+            partition: partition
+                .map(|partition| partition.key.clone())
+                .unwrap_or_default(),
+            version: deployment.map_or(0, |deployment| deployment.version),
+            trigger: deployment
+                .map(|deployment| deployment.trigger())
+                .unwrap_or_default(),
         }
     }
 }

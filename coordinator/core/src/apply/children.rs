@@ -11,12 +11,10 @@ use crate::state::{RunLocation, State};
 
 /// The link of a run to the step that waits for it. Nothing waits for the retry of a child.
 pub(super) fn link(context: &RunContext, generation: u32) -> Option<&ParentRun> {
-    context
-        .deployment
-        .as_ref()?
-        .parent
-        .as_ref()
-        .filter(|_| generation == 0)
+    if generation > 0 {
+        return None;
+    }
+    context.deployment.as_ref()?.parent.as_ref()
 }
 
 impl State {
@@ -63,7 +61,7 @@ impl State {
             .get(parent_slot)
             .waits
             .get(&row)
-            .and_then(|it| it.child.as_ref());
+            .and_then(|wait| wait.child.as_ref());
         if awaited.is_some_and(|(number, _)| *number == child.number) {
             self.turn(parent_slot, entry, out)
                 .on_child_ended(row, status);

@@ -6,13 +6,33 @@ use std::collections::btree_map::Entry;
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::value::Value;
+use thiserror::Error;
 
 use crate::command::{NodeDecision, Payload, StagedPart};
 use crate::effect::{ApplyOutput, Refusal, Reply};
+use crate::exceeded::LimitExceeded;
 use crate::rules::{EntryContext, RunTurn};
 use crate::state::budget::Threshold;
-use crate::state::graph::DecodedGraph;
+use crate::state::graph::{DecodedGraph, ExtendError};
+use crate::state::staging::GraphError;
 use crate::state::{State, footprint};
+
+/// Why a composite fails instead of getting its items or its generated section.
+#[derive(Debug, Error)]
+enum ContentError {
+    #[error("this step does not expect items")]
+    UnexpectedItems,
+    #[error("the list is not valid UTF-8")]
+    InvalidList,
+    #[error("this step does not expect a section")]
+    UnexpectedSection,
+    #[error(transparent)]
+    InvalidSection(#[from] GraphError),
+    #[error(transparent)]
+    Limit(#[from] LimitExceeded),
+    #[error(transparent)]
+    Extend(#[from] ExtendError),
+}
 
 impl State {
     /// Applies the decision for the node at `row`; dropped if its request is no longer pending.
@@ -66,13 +86,14 @@ impl State {
                 return Reply::RetryLater;
             }
             NodeDecision::Section(payload) => match self.take_section(namespace, payload) {
-                Some(section) => section.and_then(|it| self.add_section(entry, slot, row, it, out)),
+                Some(Ok(section)) => self.add_section(entry, slot, row, section, out),
+                Some(Err(error)) => Err(ContentError::InvalidSection(error)),
                 None => Ok(NodeDecision::True),
             },
             other => Ok(other),
         };
 
-        let decision = result.unwrap_or_else(|reason| NodeDecision::Error(reason.into()));
+        let decision = result.unwrap_or_else(|error| NodeDecision::Error(error.to_string().into()));
         self.turn(slot, entry, out).apply_decision(row, decision);
         self.enqueue_run(slot);
         Reply::Done
@@ -84,11 +105,11 @@ impl State {
         &mut self,
         namespace: &Namespace,
         payload: Payload,
-    ) -> Option<Result<DecodedGraph, String>> {
+    ) -> Option<Result<DecodedGraph, GraphError>> {
         match payload {
             Payload::Inline(bytes) => {
                 let section = DecodedGraph::decode(&bytes, self.ruleset.level);
-                Some(section.map_err(|error| error.to_string()))
+                Some(section.map_err(GraphError::Decode))
             }
             Payload::Staged(digest)
                 if self.staging[namespace].is_ready(digest, StagedPart::Graph) =>
@@ -107,12 +128,12 @@ impl State {
         row: u32,
         section: DecodedGraph,
         out: &mut ApplyOutput,
-    ) -> Result<NodeDecision, String> {
+    ) -> Result<NodeDecision, ContentError> {
         let run = self.runs.get(slot);
         let source = run
             .section_source(row)
             .map(|value| Digest::of(value.raw_json().as_bytes()));
-        let source = source.ok_or("this step does not expect a section")?;
+        let source = source.ok_or(ContentError::UnexpectedSection)?;
         if run.dynamic_frame(row, source).is_some() {
             // Another item has asked for the same section.
             return Ok(NodeDecision::True);
@@ -123,10 +144,8 @@ impl State {
         let generated_before = run.graph.generated_bytes;
         let depth = run.frames.get(run.nodes.get(row).frame).indices.len();
         let bytes = section.footprint + footprint::of_derived_tables(&section.graph, depth);
-        let classes = self
-            .check_room(&namespace, bytes, Threshold::RefuseAll)
-            .and_then(|()| self.intern_classes(&namespace, &section.graph.tasks, entry.now))
-            .map_err(|exceeded| exceeded.to_string())?;
+        self.check_room(&namespace, bytes, Threshold::RefuseAll)?;
+        let classes = self.intern_classes(&namespace, &section.graph.tasks, entry.now)?;
 
         self.runs.change_graph(slot, |graph| {
             graph.extend(node, source, section, &self.ruleset)
@@ -142,12 +161,12 @@ impl State {
 }
 
 impl RunTurn<'_> {
-    fn add_items(&mut self, row: u32, text: Vec<u8>) -> Result<NodeDecision, String> {
+    fn add_items(&mut self, row: u32, text: Vec<u8>) -> Result<NodeDecision, ContentError> {
         let request = self
             .run
             .items_request(row)
-            .ok_or("this step does not expect items")?;
-        let text = String::from_utf8(text).map_err(|_| "the list is not valid UTF-8")?;
+            .ok_or(ContentError::UnexpectedItems)?;
+        let text = String::from_utf8(text).map_err(|_| ContentError::InvalidList)?;
         if let Entry::Vacant(list) = self.run.lists.entry(request.digest()) {
             let bytes = footprint::ENTRY + text.len() as u64;
             list.insert(Value::from_raw_json(text));

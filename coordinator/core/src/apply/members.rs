@@ -40,7 +40,7 @@ impl State {
         }
         let missing = change
             .granted_namespaces()
-            .find(|it| self.namespaces.get(it).is_none());
+            .find(|name| self.namespaces.get(name).is_none());
         match missing.cloned() {
             Some(namespace) => Err(MemberRefusal::NotNamespaceAdmin(namespace)),
             None => Ok(change),

@@ -101,9 +101,12 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Reply {
         *units += 1;
-        if let Some(Err(refusal)) = command.namespace().map(|it| self.require_namespace(it)) {
+        if let Some(namespace) = command.namespace()
+            && let Err(refusal) = self.require_namespace(namespace)
+        {
             return Reply::Refused(refusal);
         }
+
         match command {
             Command::LeaderUp(ruleset) => self.on_leader_up(entry, *ruleset, out),
             Command::Continue | Command::TestOnly => Reply::Done,
@@ -206,8 +209,8 @@ impl State {
             }
             Command::AuditChange(record) => self.audit.push_change(*record, out.replies.last()),
             Command::Audit(records) => {
-                for it in records {
-                    self.audit.push(it, self.ruleset.audit_backlog);
+                for record in records {
+                    self.audit.push(record, self.ruleset.audit_backlog);
                 }
                 Reply::Done
             }

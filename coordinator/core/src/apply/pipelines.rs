@@ -6,6 +6,7 @@ use dagmar_common::graph::PipelineSettings;
 use dagmar_common::ids::Digest;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
+use dagmar_common::time::WallTime;
 
 use crate::deployment::{
     Activation, Backfill, BackfillPlan, BackfillState, DeployedPipeline, Deployments, NewVersion,
@@ -108,8 +109,11 @@ impl State {
             }
             PipelineChange::Assign { success, partition } => {
                 self.deployments[namespace].change(name, |pipeline, last_ticket| {
-                    let found = pipeline.unassigned.iter().position(|it| it.id == success);
-                    let Some(success) = found.map(|it| pipeline.unassigned.remove(it)) else {
+                    let found = pipeline
+                        .unassigned
+                        .iter()
+                        .position(|candidate| candidate.id == success);
+                    let Some(success) = found.map(|index| pipeline.unassigned.remove(index)) else {
                         return;
                     };
                     let event = TriggerEvent::Success {
@@ -152,60 +156,7 @@ impl State {
             .or_insert_with(new);
         let kept = self.ruleset.pipeline_history as usize;
         let number = self.deployments[namespace].change(name, |pipeline, _| {
-            let Activation {
-                version,
-                description,
-                settings,
-                children,
-                next_time,
-                ..
-            } = activation;
-            pipeline.current = match version {
-                NewVersion::RolledBack(number) => number,
-                NewVersion::Deployed(version) => {
-                    let number = pipeline
-                        .versions
-                        .keys()
-                        .next_back()
-                        .map_or(1, |last| last + 1);
-                    let created = entry.wall;
-                    let period = settings.period();
-                    let version = PipelineVersion {
-                        number,
-                        created,
-                        period,
-                        ..version
-                    };
-                    pipeline.versions.insert(number, version);
-                    while pipeline.versions.len() > kept {
-                        pipeline.versions.pop_first();
-                    }
-                    number
-                }
-            };
-            if !has_same_times(&pipeline.settings, &settings) {
-                pipeline.next_time = next_time;
-                pipeline.handled_until = entry.wall;
-            }
-
-            if settings
-                .period()
-                .is_some_and(|period| Some(period) != pipeline.period)
-            {
-                pipeline.period = settings.period();
-                pipeline.partitions.clear();
-            }
-
-            let is_upstream = |name: &String| settings.triggers.success.contains(name);
-            pipeline.successes.retain(|name, _| is_upstream(name));
-            pipeline
-                .unassigned
-                .retain(|it| is_upstream(&it.upstream) && settings.partition.is_some());
-            pipeline.watch_objects(&settings, activation.objects, entry.wall);
-            pipeline.description = description;
-            pipeline.children = children;
-            pipeline.settings = settings;
-            pipeline.skip_removed_partitions();
+            apply_activation(pipeline, activation, entry.wall, kept);
             pipeline.current
         });
         Ok(Reply::Created(number.unwrap_or_default().into()))
@@ -221,7 +172,7 @@ impl State {
         let seen = Some((tick.version, tick.previous_next_time));
         if self.deployments[namespace]
             .get(name)
-            .map(|it| (it.current, it.next_time))
+            .map(|pipeline| (pipeline.current, pipeline.next_time))
             != seen
         {
             return Reply::Dropped;
@@ -282,7 +233,7 @@ impl State {
     ) -> Result<Reply, PipelineRefusal> {
         let backfill = self.deployments[namespace]
             .get(name)
-            .and_then(|it| it.backfills.get(&id));
+            .and_then(|pipeline| pipeline.backfills.get(&id));
         let old = backfill.ok_or(PipelineRefusal::NoSuchBackfill(id))?.state;
         if old.has_ended() && old != state {
             return Err(PipelineRefusal::BackfillEnded(id));
@@ -355,8 +306,8 @@ impl Deployments {
             .map(|upstream| (upstream.as_str(), name));
         let mut edges = (upstream.filter(|(upstream, _)| differs(upstream))).chain(
             self.downstream(name)
-                .filter(|it| differs(it))
-                .map(|it| (name, &**it)),
+                .filter(|downstream| differs(downstream))
+                .map(|downstream| (name, &**downstream)),
         );
         edges.next().map_or(Ok(()), |(upstream, downstream)| {
             let upstream = upstream.to_owned();
@@ -380,4 +331,61 @@ fn has_same_times(a: &PipelineSettings, b: &PipelineSettings) -> bool {
         Some((&schedule.cron, schedule.time_zone.as_ref().or(default_zone)))
     }
     times(a) == times(b)
+}
+
+/// Makes a version the current one. The pipeline keeps its latest `kept` versions.
+fn apply_activation(
+    pipeline: &mut DeployedPipeline,
+    activation: Activation,
+    now: WallTime,
+    kept: usize,
+) {
+    let settings = activation.settings;
+    pipeline.current = match activation.version {
+        NewVersion::RolledBack(number) => number,
+        NewVersion::Deployed(version) => {
+            let version = PipelineVersion {
+                created: now,
+                period: settings.period(),
+                ..version
+            };
+            add_version(pipeline, version, kept)
+        }
+    };
+
+    if !has_same_times(&pipeline.settings, &settings) {
+        pipeline.next_time = activation.next_time;
+        pipeline.handled_until = now;
+    }
+    if settings
+        .period()
+        .is_some_and(|period| Some(period) != pipeline.period)
+    {
+        pipeline.period = settings.period();
+        pipeline.partitions.clear();
+    }
+
+    let is_upstream = |name: &String| settings.triggers.success.contains(name);
+    pipeline.successes.retain(|name, _| is_upstream(name));
+    pipeline
+        .unassigned
+        .retain(|success| is_upstream(&success.upstream) && settings.partition.is_some());
+    pipeline.watch_objects(&settings, activation.objects, now);
+
+    pipeline.description = activation.description;
+    pipeline.children = activation.children;
+    pipeline.settings = settings;
+    pipeline.skip_removed_partitions();
+}
+
+/// Stores a version under the next number, which it returns, and keeps the latest `kept` ones.
+fn add_version(pipeline: &mut DeployedPipeline, mut version: PipelineVersion, kept: usize) -> u32 {
+    let last = pipeline.versions.keys().next_back();
+    let number = last.map_or(1, |last| last + 1);
+    version.number = number;
+    pipeline.versions.insert(number, version);
+    while pipeline.versions.len() > kept {
+        pipeline.versions.pop_first();
+    }
+    number
 }

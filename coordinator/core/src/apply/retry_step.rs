@@ -5,16 +5,46 @@ use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::truncate_reason;
+use dagmar_common::record::archive_format::ArchiveDecodeError;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::step_path::format_step_path;
+use thiserror::Error;
 
 use crate::command::RetryStep;
 use crate::effect::{ApplyOutput, Refusal, Reply};
-use crate::retry::{RetryError, RetryPlan, RetryPlanner};
+use crate::retry::{MarkError, RetryError, RetryPlan, RetryPlanner};
 use crate::rules::EntryContext;
-use crate::rules::retry_step::RestartTarget;
+use crate::rules::retry_step::{RestartError, RestartTarget};
 use crate::state::State;
 use crate::state::imported::ImportedSteps;
+
+/// Why a step of a live run cannot be retried.
+#[derive(Debug, Error)]
+enum RetryStepError {
+    #[error(transparent)]
+    Restart(#[from] RestartError),
+    #[error("{0}")]
+    CannotMark(MarkError),
+    #[error("step not found in this run")]
+    NoSuchStep,
+    #[error("no step would run again")]
+    NothingToRun,
+    #[error("{} has `idempotent: false` and may have run", format_step_path(.path))]
+    NotIdempotent { path: Arc<str> },
+    #[error(transparent)]
+    Unreadable(#[from] ArchiveDecodeError),
+}
+
+impl From<RetryError> for RetryStepError {
+    fn from(error: RetryError) -> Self {
+        match error {
+            RetryError::CannotMark(error) => RetryStepError::CannotMark(error),
+            RetryError::NoSuchStep { .. } => RetryStepError::NoSuchStep,
+            RetryError::NothingToRun => RetryStepError::NothingToRun,
+            RetryError::NotIdempotent { path } => RetryStepError::NotIdempotent { path },
+        }
+    }
+}
 
 impl State {
     pub(super) fn on_retry_step(
@@ -43,10 +73,10 @@ impl State {
             }
             let (target, plan) = match state.plan_restart(slot, path) {
                 Ok(planned) => planned,
-                Err(reason) => {
+                Err(error) => {
                     return Reply::Refused(Refusal::StepNotRetryable {
                         path: truncate_reason(path).to_owned(),
-                        reason,
+                        reason: error.to_string(),
                     });
                 }
             };
@@ -72,7 +102,11 @@ impl State {
     }
 
     /// Finds the part of the run to restart, and the records to reuse in it.
-    fn plan_restart(&self, slot: u32, path: &str) -> Result<(RestartTarget, RetryPlan), String> {
+    fn plan_restart(
+        &self,
+        slot: u32,
+        path: &str,
+    ) -> Result<(RestartTarget, RetryPlan), RetryStepError> {
         let run = self.runs.get(slot);
         let target = run.restart_target(path)?;
         run.check_restartable(target, self.ruleset.entry_units)?;
@@ -83,17 +117,9 @@ impl State {
             planner.push(entry);
         }
 
-        let mut plan = planner.finish().map_err(|reason| match reason {
-            RetryError::CannotMark(error) => error.to_string(),
-            RetryError::NoSuchStep { .. } => "step not found in this run".to_owned(),
-            RetryError::NothingToRun => "no step would run again".to_owned(),
-            RetryError::NotIdempotent { path } => {
-                let path = format_step_path(&path);
-                format!("{path} has `idempotent: false` and may have run")
-            }
-        })?;
+        let mut plan = planner.finish()?;
         for entry in entries {
-            plan.push(entry).map_err(|error| error.to_string())?;
+            plan.push(entry)?;
         }
         Ok((target, plan))
     }

@@ -18,7 +18,7 @@ use crate::state::imported::ImportedSteps;
 use crate::state::node::NONE;
 use crate::state::run::{ReadyQueue, RunRow, StoredContext};
 use crate::state::run_quota::RunQuotaStatus;
-use crate::state::staging::ChunkError;
+use crate::state::staging::{ChunkError, GraphError};
 use crate::state::{RunLocation, State, footprint};
 use crate::stored;
 
@@ -147,18 +147,11 @@ impl State {
             Threshold::RefuseRuns
         };
 
-        let bytes = self.take_payload(namespace, submit.parameters)?;
-        let parameters =
-            stored::decode_parameters(&bytes).map_err(|error| Refusal::InvalidParameters {
-                reason: error.to_string(),
-            })?;
-        let steps = imported
-            .map(|(_, steps)| self.take_payload(namespace, steps))
-            .transpose()?;
-        let steps = steps.map(|bytes| stored::decode_steps(&bytes)).transpose();
-        let steps = steps.map_err(|error| Refusal::InvalidSteps {
-            reason: error.to_string(),
-        })?;
+        let parameters = self.take_parameters(namespace, submit.parameters)?;
+        let steps = match imported {
+            Some((_, steps)) => Some(self.take_steps(namespace, steps)?),
+            None => None,
+        };
         let graph = self.shared_graph(namespace, submit.graph, threshold)?;
 
         let run_bytes = graph.footprint
@@ -180,22 +173,50 @@ impl State {
         run.generation = generation;
         run.imported = steps.map(Arc::new);
 
-        // Attempts of earlier generations have lower fences.
-        self.leases.raise_epoch_to(generation);
-        let slot = self.runs.add(run);
-        let started = RunEvent::RunStarted {
-            run: number,
-            index: entry.index,
-        };
-        out.effects.push(Effect::Event(started));
-        let mut turn = self.turn(slot, entry, out);
-        turn.open_frame(SectionNo(0), NONE, (0, 0, 0), Arc::default());
-        self.admit_or_queue(slot, entry);
+        self.add_run(entry, run, out);
         if let Some((parent, row)) = parent {
             self.turn(parent, entry, out)
                 .on_child_started(row, (number, id.clone()));
         }
         Ok((id, number))
+    }
+
+    /// Adds a new run to the state, opens its root frame, and admits or queues it.
+    fn add_run(&mut self, entry: EntryContext, run: RunRow, out: &mut ApplyOutput) {
+        // Attempts of earlier generations have lower fences.
+        self.leases.raise_epoch_to(run.generation);
+        let started = RunEvent::RunStarted {
+            run: run.number,
+            index: entry.index,
+        };
+        let slot = self.runs.add(run);
+        out.effects.push(Effect::Event(started));
+
+        let mut turn = self.turn(slot, entry, out);
+        turn.open_frame(SectionNo(0), NONE, (0, 0, 0), Arc::default());
+        self.admit_or_queue(slot, entry);
+    }
+
+    fn take_parameters(
+        &mut self,
+        namespace: &Namespace,
+        payload: Payload,
+    ) -> Result<Vec<(Arc<str>, Value)>, Refusal> {
+        let bytes = self.take_payload(namespace, payload)?;
+        stored::decode_parameters(&bytes).map_err(|error| Refusal::InvalidParameters {
+            reason: error.to_string(),
+        })
+    }
+
+    fn take_steps(
+        &mut self,
+        namespace: &Namespace,
+        payload: Payload,
+    ) -> Result<ImportedSteps, Refusal> {
+        let bytes = self.take_payload(namespace, payload)?;
+        stored::decode_steps(&bytes).map_err(|error| Refusal::InvalidSteps {
+            reason: error.to_string(),
+        })
     }
 
     /// Returns the requested run id, or for a generated one that is taken, the id with a suffix.
@@ -266,14 +287,16 @@ impl State {
                     self.check_room(namespace, shared.footprint, threshold)?;
                     return Ok(shared);
                 }
-                DecodedGraph::decode(&bytes, self.ruleset.level).map_err(|error| error.to_string())
+                DecodedGraph::decode(&bytes, self.ruleset.level).map_err(GraphError::Decode)
             }
             Payload::Staged(digest) => self.staging[namespace]
                 .take_graph(digest)
                 .ok_or(Refusal::NotStaged)?,
         };
 
-        let decoded = decoded.map_err(|reason| Refusal::InvalidGraph { reason })?;
+        let decoded = decoded.map_err(|error| Refusal::InvalidGraph {
+            reason: error.to_string(),
+        })?;
         self.check_room(namespace, decoded.footprint, threshold)?;
         Ok(shared(self, decoded.digest).unwrap_or_else(|| Arc::new(SharedGraph::new(decoded))))
     }
@@ -466,7 +489,7 @@ impl State {
         let mut pending = Vec::from_iter(
             self.staging
                 .values_mut()
-                .filter(|it| it.has_pending_validation()),
+                .filter(|staged| staged.has_pending_validation()),
         );
         while let Some(staging) = pending.pop() {
             let share = remaining / (pending.len() as u64 + 1);

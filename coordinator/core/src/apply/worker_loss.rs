@@ -235,7 +235,7 @@ impl State {
         let has_slot = self
             .leases
             .get(fence)
-            .is_some_and(|it| self.may_lease(it.class));
+            .is_some_and(|lease| self.may_lease(lease.class));
         let may_share = class.is_some_and(|class| {
             has_slot && row.namespaces.contains(&class.namespace) && self.is_compatible(row, class)
         });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{ClusterId, Fence, Incarnation, Session, WorkerId, WorkerNo};
-use dagmar_common::lease::LeaseState;
+use dagmar_common::lease::{HeldFence, LeaseState};
 use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::Span;
 use dagmar_common::usage::Enforcement;
@@ -17,6 +17,13 @@ use crate::rules::lease_expiry::{LeaseExpiry, LeaseLoss};
 use crate::ruleset::Ruleset;
 use crate::state::State;
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
+
+/// What a new incarnation of a worker knows of the trials of the previous one.
+struct WorkerRestart<'a> {
+    held: &'a [HeldFence],
+    is_in_process: bool,
+    has_intact_records: bool,
+}
 
 impl State {
     /// Suspends every worker until it is ready under this leader, and re-emits the effects that
@@ -98,13 +105,12 @@ impl State {
         row.namespaces = hello.namespaces;
         row.protocol_version = hello.protocol_version;
         row.certificate = hello.certificate;
-        let previous = row.terminates_at().filter(|_| !is_newer);
+
+        let terminates_at = if is_newer { None } else { row.terminates_at() };
         let mut resources = hello.resources;
         for (_, time) in resources.iter_mut().filter(|(name, _)| name == LIFETIME) {
             // A reconnecting worker repeats the lifetime that it had left at its start.
-            *time = previous
-                .map_or(entry.now + Span(*time), |previous| previous)
-                .0;
+            *time = terminates_at.unwrap_or(entry.now + Span(*time)).0;
         }
 
         row.resources = resources.into();
@@ -114,35 +120,14 @@ impl State {
         self.workers.capacity += u64::from(hello.cpu_millis);
         self.workers.capacity -= u64::from(previous);
         self.suspend(worker, entry);
+
         if is_newer {
-            let held: BTreeMap<Fence, LeaseState> = hello
-                .held
-                .iter()
-                .map(|held| (held.fence, held.state))
-                .collect();
-            for (fence, is_charged) in self.leases_with_charge(worker) {
-                let loss = match (hello.local_session, held.get(&fence)) {
-                    // The outcome follows on the stream.
-                    (Some(_), Some(LeaseState::Finished)) => continue,
-                    (Some(_), held) => in_process_loss(held.copied(), is_charged),
-                    (None, Some(_)) => continue,
-                    // The worker would list the trial if it had started.
-                    (None, None) if has_intact_records => LeaseLoss {
-                        started: false,
-                        is_crash: false,
-                        may_run_for: None,
-                    },
-                    (None, None) => {
-                        let lost_after = self.lost_after(worker, fence);
-                        LeaseLoss {
-                            started: is_charged,
-                            is_crash: true,
-                            may_run_for: Some(lost_after),
-                        }
-                    }
-                };
-                self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
-            }
+            let restart = WorkerRestart {
+                held: &hello.held,
+                is_in_process: hello.local_session.is_some(),
+                has_intact_records,
+            };
+            self.expire_after_restart(entry, worker, &restart, out);
             out.effects.push(Effect::Stale { worker });
         }
 
@@ -150,6 +135,44 @@ impl State {
             self.make_worker_ready(worker, session);
         }
         Reply::Done
+    }
+
+    /// Ends the leases of the previous incarnation that the new one does not continue.
+    fn expire_after_restart(
+        &mut self,
+        entry: EntryContext,
+        worker: WorkerNo,
+        restart: &WorkerRestart<'_>,
+        out: &mut ApplyOutput,
+    ) {
+        let held: BTreeMap<Fence, LeaseState> = restart
+            .held
+            .iter()
+            .map(|held| (held.fence, held.state))
+            .collect();
+        for (fence, is_charged) in self.leases_with_charge(worker) {
+            let loss = match held.get(&fence) {
+                // The outcome follows on the stream.
+                Some(LeaseState::Finished) if restart.is_in_process => continue,
+                held if restart.is_in_process => in_process_loss(held.copied(), is_charged),
+                Some(_) => continue,
+                // The worker would list the trial if it had started.
+                None if restart.has_intact_records => LeaseLoss {
+                    started: false,
+                    is_crash: false,
+                    may_run_for: None,
+                },
+                None => {
+                    let lost_after = self.lost_after(worker, fence);
+                    LeaseLoss {
+                        started: is_charged,
+                        is_crash: true,
+                        may_run_for: Some(lost_after),
+                    }
+                }
+            };
+            self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
+        }
     }
 
     fn add_worker(&mut self, entry: EntryContext, hello: &WorkerHello) -> WorkerNo {

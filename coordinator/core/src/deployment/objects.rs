@@ -121,8 +121,10 @@ impl<'a> ObjectPattern<'a> {
         let placeholder = settings
             .partition
             .as_ref()
-            .map(|it| format!("${{{}}}", it.name));
-        let (directory, around_key) = match placeholder.and_then(|it| url.split_once(&it)) {
+            .map(|partition| format!("${{{}}}", partition.name));
+        let (directory, around_key) = match placeholder
+            .and_then(|placeholder| url.split_once(&placeholder))
+        {
             Some((before, after)) => {
                 let (directory, name) = before.split_at(before.rfind('/').map_or(0, |at| at + 1));
                 (directory, Some((name, after)))
@@ -151,7 +153,9 @@ impl<'a> ObjectPattern<'a> {
                 path.strip_prefix(before)?,
                 after,
             )?),
-            (calendar, _) => calendar.as_ref().map(|it| it.last_complete(id.modified())),
+            (calendar, _) => calendar
+                .as_ref()
+                .map(|calendar| calendar.last_complete(id.modified())),
         };
 
         let separator = if self.directory.ends_with('/') {
@@ -183,7 +187,10 @@ impl<'a> ObjectPattern<'a> {
             let newest = objects.last().map_or(now, |object| object.id.modified());
             PipelineChange::Objects(ObjectBatch {
                 url: self.url.to_owned(),
-                period: self.calendar.as_ref().map(|it| it.partitioning().period),
+                period: self
+                    .calendar
+                    .as_ref()
+                    .map(|calendar| calendar.partitioning().period),
                 objects: objects.to_vec(),
                 since: newest.min(now).minus(MEMORY),
             })

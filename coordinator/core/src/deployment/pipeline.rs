@@ -292,7 +292,11 @@ impl DeployedPipeline {
         };
         if let Some((trigger, met)) = fired {
             *last_ticket += 1;
-            let partition = partition.filter(|_| self.settings.partition.is_some());
+            let partition = if self.settings.partition.is_some() {
+                partition
+            } else {
+                None
+            };
             let ticket = *last_ticket;
             self.due.push_back(DueRun {
                 ticket,
@@ -442,8 +446,12 @@ impl DeployedPipeline {
             }
         }
 
-        let is_closed = |it: &Backfill| it.state.has_ended() && it.open == 0;
-        let mut excess = self.backfills.values().filter(|it| is_closed(it)).count();
+        let is_closed = |backfill: &Backfill| backfill.state.has_ended() && backfill.open == 0;
+        let mut excess = self
+            .backfills
+            .values()
+            .filter(|backfill| is_closed(backfill))
+            .count();
         self.backfills.retain(|_, backfill| {
             let is_dropped = excess > kept && is_closed(backfill);
             excess -= usize::from(is_dropped);
@@ -454,7 +462,12 @@ impl DeployedPipeline {
     /// Drops the pending work before the first partition, which a new version may have moved. It
     /// could never start, and would hold up everything behind it.
     pub(crate) fn skip_removed_partitions(&mut self) {
-        let Some(first) = self.settings.partition.as_ref().map(|it| it.first) else {
+        let Some(first) = self
+            .settings
+            .partition
+            .as_ref()
+            .map(|partition| partition.first)
+        else {
             return;
         };
         self.drop_due(None, |due| {
@@ -463,7 +476,7 @@ impl DeployedPipeline {
         for backfill in self
             .backfills
             .values_mut()
-            .filter(|it| !it.state.has_ended())
+            .filter(|backfill| !backfill.state.has_ended())
         {
             let next = first.clamp(backfill.next, backfill.plan.last.next());
             backfill.skipped += next.0.abs_diff(backfill.next.0);
@@ -503,7 +516,10 @@ impl DeployedPipeline {
         if replaces(&self.last_run) {
             self.last_run = Some(run.clone());
         }
-        let Some(number) = admitted.partition.filter(|_| !admitted.is_mocked) else {
+        if admitted.is_mocked {
+            return;
+        }
+        let Some(number) = admitted.partition else {
             return;
         };
 
@@ -518,7 +534,7 @@ impl DeployedPipeline {
         let is_cancelled = row
             .latest
             .as_ref()
-            .is_some_and(|it| it.status == RunStatus::Cancelled);
+            .is_some_and(|latest| latest.status == RunStatus::Cancelled);
         if replaces(&row.latest) || is_cancelled {
             row.latest = Some(run.clone());
         }

@@ -64,7 +64,7 @@ impl NamespaceView<'_> {
         let is_ahead = |until: WallTime| until.since(now) > ON_TIME;
         let scanned = all.iter().take(if may_be_ahead { usize::MAX } else { 0 });
         let ahead = scanned
-            .filter(|(_, it)| is_ahead(it.handled_until))
+            .filter(|(_, pipeline)| is_ahead(pipeline.handled_until))
             .map(|(name, _)| name);
         let names = all.scheduled_until(now).chain(all.with_work()).chain(ahead);
         let work = |name: &Arc<str>| {
@@ -110,9 +110,10 @@ impl NamespaceView<'_> {
             };
             let retry = |due: &DueRun| {
                 let steps = &pipeline.backfills.get(&due.backfill?)?.plan.steps;
-                let run = pipeline
-                    .latest_run(due.partition?)
-                    .filter(|_| !steps.is_empty())?;
+                if steps.is_empty() {
+                    return None;
+                }
+                let run = pipeline.latest_run(due.partition?)?;
                 Some((run.id.clone(), steps.clone()))
             };
 
@@ -196,7 +197,7 @@ impl TriggerWork {
             .triggers
             .schedule
             .as_ref()
-            .and_then(|it| it.catch_up);
+            .and_then(|schedule| schedule.catch_up);
         let just_before = |time: WallTime| time.minus(Span(1));
         let oldest = first.max(now.minus(catch_up.unwrap_or(DEFAULT_WINDOW).max(ON_TIME)));
         let mut upcoming = schedule
@@ -222,8 +223,8 @@ impl TriggerWork {
             version: self.version,
             previous_next_time: Some(first),
             times: times.into_iter().map(|time| (time, None)).collect(),
-            missed: missed.first().map(|it| MissedTimes {
-                first: *it,
+            missed: missed.first().map(|earliest| MissedTimes {
+                first: *earliest,
                 count: missed.len() as u32,
             }),
             until: now,

@@ -46,9 +46,11 @@ struct DeploymentIndex {
 
 impl DeploymentIndex {
     fn add(&mut self, name: &Arc<str>, pipeline: &DeployedPipeline) {
-        let next_time = pipeline.next_time.filter(|_| pipeline.paused_by.is_none());
-        self.by_next_time
-            .extend(next_time.map(|time| (time, name.clone())));
+        if let Some(time) = pipeline.next_time
+            && pipeline.paused_by.is_none()
+        {
+            self.by_next_time.insert((time, name.clone()));
+        }
         if !pipeline.due.is_empty() || !pipeline.unassigned.is_empty() {
             self.with_work.insert(name.clone());
         }
@@ -238,7 +240,7 @@ impl Deployments {
                 .downstream(from)
                 .map(|to| &**to)
                 .filter(|to| *to != name);
-            let closing = upstream.iter().any(|it| it == from).then_some(name);
+            let closing = upstream.iter().any(|other| other == from).then_some(name);
             for to in children
                 .iter()
                 .map(String::as_str)
@@ -246,7 +248,9 @@ impl Deployments {
                 .chain(closing)
             {
                 if to == name {
-                    let path = std::iter::successors(Some(from), |it| started_by.get(it).copied());
+                    let path = std::iter::successors(Some(from), |successor| {
+                        started_by.get(successor).copied()
+                    });
                     let mut cycle: Vec<String> =
                         [name].into_iter().chain(path).map(Into::into).collect();
                     cycle.reverse();

@@ -7,7 +7,7 @@ use dagmar_common::lease::{HeldFence, Hello, HelloResponse, LeaseState, LeaseVer
 use dagmar_common::limits::{WORKER_FENCES_MAX, WORKER_STREAMS_MAX};
 
 use super::quorum::Urgency;
-use super::session::{Established, PendingHello, SessionPhase};
+use super::session::{Established, PendingHello, SessionPhase, WorkerSession};
 use super::state_view::{StateView, WorkerInfo};
 use super::{CloseReason, Leader, LeaderOutput};
 use crate::command::{Command, WorkerHello};
@@ -122,30 +122,21 @@ impl Leader {
         };
 
         let PendingHello { hello, backlog, .. } = *pending;
-        let held_as = |state: LeaseState| hello.held.iter().filter(move |held| held.state == state);
-        for held in held_as(LeaseState::Running) {
+        for held in held_as(&hello, LeaseState::Running) {
             session.mark_started(held.fence, None);
         }
 
-        let reacquirable: BTreeSet<Fence> = held_as(LeaseState::Queued)
-            .chain(held_as(LeaseState::Running))
-            .map(|held| held.fence)
-            .filter(|fence| state.can_reacquire(worker.number, *fence))
-            .collect();
-        let verdicts: Vec<(Fence, LeaseVerdict)> = hello
-            .held
-            .iter()
-            .map(|held| {
-                (
-                    held.fence,
-                    verdict(held, worker.number, &reacquirable, state),
-                )
-            })
-            .collect();
-        let reports = verdicts
-            .iter()
-            .filter(|(_, verdict)| *verdict == LeaseVerdict::Report);
-        let expected: BTreeSet<Fence> = reports.map(|(fence, _)| *fence).collect();
+        let reacquirable = reacquirable_fences(&hello, worker.number, state);
+        let mut verdicts = Vec::new();
+        let mut expected = BTreeSet::new();
+        for held in &hello.held {
+            let verdict = verdict(held, worker.number, &reacquirable, state);
+            if verdict == LeaseVerdict::Report {
+                expected.insert(held.fence);
+            }
+            verdicts.push((held.fence, verdict));
+        }
+
         session.phase = SessionPhase::Established(Established {
             number,
             worker: hello.worker,
@@ -164,21 +155,11 @@ impl Leader {
             session: number,
             verdicts,
         }));
+
         if is_stale {
             session.enqueue_message(ToWorker::Stale);
         } else {
-            let held: BTreeSet<Fence> = hello.held.iter().map(|held| held.fence).collect();
-            for fence in state.leases_of(worker.number) {
-                if held.contains(&fence) {
-                    continue;
-                }
-                if state.lease(fence).is_some_and(|lease| lease.is_cancelled) {
-                    session.send_fence(ToWorker::Cancel, fence);
-                } else if let Some(start) = state.start_message(worker.number, fence) {
-                    session.send_start(start);
-                }
-            }
-
+            send_missing_leases(session, &hello, worker.number, state);
             self.not_ready.insert(stream);
             let known_worker = self.workers.entry(hello.worker).or_default();
             known_worker.disconnected = None;
@@ -225,6 +206,38 @@ impl Leader {
 
 fn is_registered(hello: &Hello, worker: &WorkerInfo, state: &impl StateView) -> bool {
     hello.incarnation == worker.incarnation && state.matches_hello(hello)
+}
+
+fn held_as(hello: &Hello, state: LeaseState) -> impl Iterator<Item = &HeldFence> {
+    hello.held.iter().filter(move |held| held.state == state)
+}
+
+fn reacquirable_fences(hello: &Hello, worker: WorkerNo, state: &impl StateView) -> BTreeSet<Fence> {
+    held_as(hello, LeaseState::Queued)
+        .chain(held_as(hello, LeaseState::Running))
+        .map(|held| held.fence)
+        .filter(|fence| state.can_reacquire(worker, *fence))
+        .collect()
+}
+
+/// Starts or cancels the leases of the worker that its hello does not list.
+fn send_missing_leases(
+    session: &mut WorkerSession,
+    hello: &Hello,
+    worker: WorkerNo,
+    state: &impl StateView,
+) {
+    let held: BTreeSet<Fence> = hello.held.iter().map(|held| held.fence).collect();
+    for fence in state.leases_of(worker) {
+        if held.contains(&fence) {
+            continue;
+        }
+        if state.lease(fence).is_some_and(|lease| lease.is_cancelled) {
+            session.send_fence(ToWorker::Cancel, fence);
+        } else if let Some(start) = state.start_message(worker, fence) {
+            session.send_start(start);
+        }
+    }
 }
 
 /// Decides what a worker must do with a trial that it holds. Ended trials are always reported,

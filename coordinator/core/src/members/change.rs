@@ -240,14 +240,7 @@ impl MemberTable {
                     at,
                 )?;
             }
-            MemberChange::SignOut { token } => {
-                if self
-                    .token(token)
-                    .is_some_and(|it| matches!(it.kind, TokenKind::Session(_)))
-                {
-                    self.token_mut(token).is_revoked = true;
-                }
-            }
+            MemberChange::SignOut { token } => self.sign_out(token),
             MemberChange::RegisterExternal { new_id, name, role } => {
                 if self.named(&name).is_none() {
                     let grants = Grants::new(role, &role.default_scope());
@@ -264,17 +257,7 @@ impl MemberTable {
                 self.set_role(&by, &member, role, &scope)?;
             }
             MemberChange::Revoke { by, target } => self.revoke(&by, &target)?,
-            MemberChange::RevokeWorker { by, worker } => {
-                by.check_scope(&NamespaceSet::All)?;
-                self.revoke_worker_certificate(worker, now);
-                let used = self
-                    .tokens
-                    .values_mut()
-                    .filter(|it| it.keys.contains(&KeyId(worker.0)));
-                for token in used {
-                    Arc::make_mut(token).is_revoked = true;
-                }
-            }
+            MemberChange::RevokeWorker { by, worker } => self.revoke_worker(&by, worker, now)?,
             MemberChange::Remove { by, member } => self.remove(&by, &member)?,
         }
         Ok(())
@@ -295,7 +278,7 @@ impl MemberTable {
                 let holder = TokenId::parse(target).and_then(|id| self.holder(id));
                 let member = holder.or_else(|| self.find(target));
                 member
-                    .filter(|it| it.grants.cluster.is_none())?
+                    .filter(|member| member.grants.cluster.is_none())?
                     .grants
                     .namespaces
                     .keys()
@@ -401,9 +384,9 @@ impl MemberTable {
         let rows = self
             .members()
             .chain(holders)
-            .filter(|it| it.kind == MemberKind::User);
+            .filter(|member| member.kind == MemberKind::User);
         let count = rows
-            .filter(|it| it.grants.namespaces.contains_key(namespace))
+            .filter(|member| member.grants.namespaces.contains_key(namespace))
             .count();
         if count >= ROWS_PER_NAMESPACE_MAX {
             return Err(MemberRefusal::NamespaceFull(namespace.clone()));
@@ -456,7 +439,7 @@ impl MemberTable {
         let known = self
             .members()
             .find(|member| member.kind == account.kind)
-            .map(|it| it.id);
+            .map(|member| member.id);
         let member = match known {
             Some(id) => self.valid_member(id)?.id,
             None if self.named(&account.name).is_none() => self.add_member(account),
@@ -466,7 +449,7 @@ impl MemberTable {
         if self.tokens_of(member).count() >= TOKENS_PER_MEMBER_MAX
             && let Some((_, oldest)) = self
                 .tokens_of(member)
-                .map(|it| (it.expires_at, it.id))
+                .map(|token| (token.expires_at, token.id))
                 .min()
         {
             self.tokens.remove(&oldest);
@@ -509,9 +492,38 @@ impl MemberTable {
 
     fn revoke(&mut self, by: &Administrator, target: &str) -> Result<(), MemberRefusal> {
         let token = TokenId::parse(target).and_then(|id| self.token(id));
-        match token.filter(|token| self.member(token.member).is_some_and(|it| by.manages(it))) {
+        match token.filter(|token| {
+            self.member(token.member)
+                .is_some_and(|member| by.manages(member))
+        }) {
             Some(token) => self.token_mut(token.id).is_revoked = true,
             None => self.member_mut(self.managed(by, target)?.id).is_revoked = true,
+        }
+        Ok(())
+    }
+
+    fn sign_out(&mut self, id: TokenId) {
+        let is_session = self
+            .token(id)
+            .is_some_and(|token| matches!(token.kind, TokenKind::Session(_)));
+        if is_session {
+            self.token_mut(id).is_revoked = true;
+        }
+    }
+
+    /// Revokes the certificate of a worker, and the tokens with which it has joined.
+    fn revoke_worker(
+        &mut self,
+        by: &Administrator,
+        worker: WorkerId,
+        now: LogTime,
+    ) -> Result<(), MemberRefusal> {
+        by.check_scope(&NamespaceSet::All)?;
+        self.revoke_worker_certificate(worker, now);
+        for token in self.tokens.values_mut() {
+            if token.keys.contains(&KeyId(worker.0)) {
+                Arc::make_mut(token).is_revoked = true;
+            }
         }
         Ok(())
     }

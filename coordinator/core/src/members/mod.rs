@@ -173,7 +173,7 @@ impl Administrator {
                 .grants
                 .namespaces
                 .keys()
-                .any(|it| self.administers(it))
+                .any(|namespace| self.administers(namespace))
     }
 
     /// Whether the member's credentials reach nothing beyond this admin's namespaces. The roles of
@@ -183,7 +183,10 @@ impl Administrator {
             cluster,
             namespaces,
         } = &member.grants;
-        let is_confined = cluster.is_none() && namespaces.keys().all(|it| self.administers(it));
+        let is_confined = cluster.is_none()
+            && namespaces
+                .keys()
+                .all(|namespace| self.administers(namespace));
         self.administers_cluster()
             || (member.kind == MemberKind::User && self.sees(member) && is_confined)
     }
@@ -192,7 +195,7 @@ impl Administrator {
         match scope {
             NamespaceSet::All if self.administers_cluster() => Ok(()),
             NamespaceSet::All => Err(MemberRefusal::NotClusterAdmin),
-            NamespaceSet::Only(names) => match names.iter().find(|it| !self.administers(it)) {
+            NamespaceSet::Only(names) => match names.iter().find(|name| !self.administers(name)) {
                 Some(other) => Err(MemberRefusal::NotNamespaceAdmin(other.clone())),
                 None => Ok(()),
             },

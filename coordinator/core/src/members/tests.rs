@@ -123,10 +123,10 @@ impl Fixture {
 
 #[test]
 fn a_further_token_for_a_name_is_explicit_and_states_its_role() {
-    let mut it = Fixture::default();
-    it.invite("", "submitter anna ml").unwrap();
+    let mut fixture = Fixture::default();
+    fixture.invite("", "submitter anna ml").unwrap();
     assert_eq!(
-        it.invite("", "submitter Anna ml"),
+        fixture.invite("", "submitter Anna ml"),
         Err(NameTaken("Anna".into()))
     );
 
@@ -137,95 +137,110 @@ fn a_further_token_for_a_name_is_explicit_and_states_its_role() {
         "worker +anna ml",
     ] {
         assert_eq!(
-            it.invite("", other),
+            fixture.invite("", other),
             Err(Mismatch("anna".into())),
             "{other}"
         );
     }
 
-    it.invite("", "submitter +anna ml").unwrap();
+    fixture.invite("", "submitter +anna ml").unwrap();
     assert_eq!(
-        (it.table.members().count(), it.table.tokens().count()),
+        (
+            fixture.table.members().count(),
+            fixture.table.tokens().count()
+        ),
         (1, 2)
     );
 }
 
 #[test]
 fn a_token_admits_a_limited_number_of_keys() {
-    let mut it = Fixture::default();
-    let token = it.invite("", "worker fleet").unwrap();
-    let results = [1, 2, 3, 1].map(|key| it.redeem(token, key));
+    let mut fixture = Fixture::default();
+    let token = fixture.invite("", "worker fleet").unwrap();
+    let results = [1, 2, 3, 1].map(|key| fixture.redeem(token, key));
     assert_eq!(results, [Ok(()), Ok(()), Err(TokenUsedUp), Ok(())]);
 }
 
 #[test]
 fn the_credentials_of_a_revoked_member_never_return() {
-    let mut it = Fixture::default();
-    let token = it.invite("", "admin anna").unwrap();
-    let member = it.table.named("anna").unwrap().id;
-    assert_eq!(it.remove("", "anna"), Err(NotRevoked("anna".into())));
+    let mut fixture = Fixture::default();
+    let token = fixture.invite("", "admin anna").unwrap();
+    let member = fixture.table.named("anna").unwrap().id;
+    assert_eq!(fixture.remove("", "anna"), Err(NotRevoked("anna".into())));
 
-    it.revoke("", &member.to_string()).unwrap();
-    assert_eq!(it.redeem(token, 1), Err(CallerRevoked));
-    assert_eq!(it.invite("", "admin +anna"), Err(Revoked("anna".into())));
-
-    it.remove("", "anna").unwrap();
-    it.invite("", "admin anna").unwrap();
-    assert_eq!(it.redeem(token, 1), Err(UnknownCredential));
+    fixture.revoke("", &member.to_string()).unwrap();
+    assert_eq!(fixture.redeem(token, 1), Err(CallerRevoked));
     assert_eq!(
-        it.apply(MemberChange::Renew { member }),
+        fixture.invite("", "admin +anna"),
+        Err(Revoked("anna".into()))
+    );
+
+    fixture.remove("", "anna").unwrap();
+    fixture.invite("", "admin anna").unwrap();
+    assert_eq!(fixture.redeem(token, 1), Err(UnknownCredential));
+    assert_eq!(
+        fixture.apply(MemberChange::Renew { member }),
         Err(UnknownCredential)
     );
 }
 
 #[test]
 fn a_revoked_worker_cannot_return_with_a_new_key() {
-    let mut it = Fixture::default();
-    let [used, other] = [(); 2].map(|()| it.invite("", "worker +fleet").unwrap());
-    it.redeem(used, 1).unwrap();
+    let mut fixture = Fixture::default();
+    let [used, other] = [(); 2].map(|()| fixture.invite("", "worker +fleet").unwrap());
+    fixture.redeem(used, 1).unwrap();
     let revoke = |by| MemberChange::RevokeWorker {
         by: admin(by),
         worker: WorkerId(1),
     };
-    assert_eq!(it.apply(revoke("ml")), Err(NotClusterAdmin));
+    assert_eq!(fixture.apply(revoke("ml")), Err(NotClusterAdmin));
 
-    it.apply(revoke("")).unwrap();
-    assert_eq!(it.redeem(used, 2), Err(TokenRevoked));
+    fixture.apply(revoke("")).unwrap();
+    assert_eq!(fixture.redeem(used, 2), Err(TokenRevoked));
     assert_eq!(
-        [1, 2].map(|key| it.redeem(other, key)),
+        [1, 2].map(|key| fixture.redeem(other, key)),
         [Err(CallerRevoked), Ok(())]
     );
 }
 
 #[test]
 fn the_admin_of_a_namespace_cannot_reach_beyond_it() {
-    let mut it = Fixture::default();
-    let token = it.invite("", "viewer stranger etl").unwrap().to_string();
-    it.invite("", "viewer colleague ml").unwrap();
+    let mut fixture = Fixture::default();
+    let token = fixture
+        .invite("", "viewer stranger etl")
+        .unwrap()
+        .to_string();
+    fixture.invite("", "viewer colleague ml").unwrap();
     for line in ["viewer own ml", "viewer +own ml", "operator shared ml"] {
-        it.invite("ml", line).unwrap();
+        fixture.invite("ml", line).unwrap();
     }
 
-    it.promote("", "shared", "etl").unwrap();
-    let before = it.table.clone();
+    fixture.promote("", "shared", "etl").unwrap();
+    let before = fixture.table.clone();
     for line in [
         "viewer x",
         "worker x ml",
         "viewer +colleague ml",
         "operator +shared ml",
     ] {
-        assert_eq!(it.invite("ml", line), Err(NotClusterAdmin), "{line}");
+        assert_eq!(fixture.invite("ml", line), Err(NotClusterAdmin), "{line}");
     }
 
     let foreign = NotNamespaceAdmin("etl".parse().unwrap());
-    assert_eq!(it.invite("ml", "viewer x ml etl"), Err(foreign.clone()));
-    assert_eq!(it.promote("ml", "own", "etl"), Err(foreign));
-    assert_eq!(it.promote("ml", "own", ""), Err(NotClusterAdmin));
-    assert_eq!(it.revoke("ml", "shared"), Err(NotClusterAdmin));
+    assert_eq!(
+        fixture.invite("ml", "viewer x ml etl"),
+        Err(foreign.clone())
+    );
+    assert_eq!(fixture.promote("ml", "own", "etl"), Err(foreign));
+    assert_eq!(fixture.promote("ml", "own", ""), Err(NotClusterAdmin));
+    assert_eq!(fixture.revoke("ml", "shared"), Err(NotClusterAdmin));
 
     for hidden in ["stranger", "nobody", &token] {
-        assert_eq!(it.revoke("ml", hidden), Err(NotFound(hidden.into())));
-        assert_eq!(it.promote("ml", hidden, "ml"), Err(NotFound(hidden.into())));
+        assert_eq!(fixture.revoke("ml", hidden), Err(NotFound(hidden.into())));
+        assert_eq!(
+            fixture.promote("ml", hidden, "ml"),
+            Err(NotFound(hidden.into()))
+        );
     }
     let unset = MemberChange::SetRole {
         by: admin("ml"),
@@ -233,53 +248,57 @@ fn the_admin_of_a_namespace_cannot_reach_beyond_it() {
         role: None,
         scope: scope("ml"),
     };
-    assert_eq!(it.apply(unset), Err(LastRole("own".into())));
-    assert_eq!(it.table, before);
+    assert_eq!(fixture.apply(unset), Err(LastRole("own".into())));
+    assert_eq!(fixture.table, before);
 
-    it.promote("ml", "colleague", "ml").unwrap();
-    it.revoke("ml", "colleague").unwrap();
-    assert_eq!(it.remove("ml", "colleague"), Err(NotClusterAdmin));
+    fixture.promote("ml", "colleague", "ml").unwrap();
+    fixture.revoke("ml", "colleague").unwrap();
+    assert_eq!(fixture.remove("ml", "colleague"), Err(NotClusterAdmin));
 }
 
 #[test]
 fn single_sign_on_neither_takes_over_a_name_nor_escapes_a_revocation() {
-    let mut it = Fixture::default();
-    it.invite("", "admin anna").unwrap();
-    let [first, second] = [(); 2].map(|()| it.sign_in("1", "bob").unwrap());
+    let mut fixture = Fixture::default();
+    fixture.invite("", "admin anna").unwrap();
+    let [first, second] = [(); 2].map(|()| fixture.sign_in("1", "bob").unwrap());
     for name in ["anna", "bob"] {
-        assert_eq!(it.sign_in("2", name), Err(NameConflict(name.into())));
+        assert_eq!(fixture.sign_in("2", name), Err(NameConflict(name.into())));
     }
 
-    it.apply(MemberChange::SignOut { token: first }).unwrap();
+    fixture
+        .apply(MemberChange::SignOut { token: first })
+        .unwrap();
     assert_eq!(
-        [first, second].map(|id| it.table.valid_token(id).is_ok()),
+        [first, second].map(|id| fixture.table.valid_token(id).is_ok()),
         [false, true]
     );
 
-    it.revoke("", "bob").unwrap();
-    it.now = it.now + CERTIFICATE_LIFETIME;
-    assert_eq!(it.sign_in("1", "robert"), Err(CallerRevoked));
+    fixture.revoke("", "bob").unwrap();
+    fixture.now = fixture.now + CERTIFICATE_LIFETIME;
+    assert_eq!(fixture.sign_in("1", "robert"), Err(CallerRevoked));
 }
 
 #[test]
 fn rows_are_forgotten_once_no_credential_needs_them() {
-    let mut it = Fixture::default();
-    let [.., used] = ["admin anna", "worker idle", "worker busy"].map(|line| it.invite("", line));
-    it.redeem(used.unwrap(), 1).unwrap();
-    it.sign_in("1", "bob").unwrap();
-    it.wall = WallTime(i64::MAX);
+    let mut fixture = Fixture::default();
+    let [.., used] =
+        ["admin anna", "worker idle", "worker busy"].map(|line| fixture.invite("", line));
+    fixture.redeem(used.unwrap(), 1).unwrap();
+    fixture.sign_in("1", "bob").unwrap();
+    fixture.wall = WallTime(i64::MAX);
     assert_eq!(
-        it.names_after(HOUR),
+        fixture.names_after(HOUR),
         ["anna", "idle", "busy", "bob"],
         "the clock is wrong"
     );
-    assert_eq!(it.names_after(HOUR), ["anna", "busy", "bob"]);
-    assert_eq!(it.table.tokens().count(), 0);
+    assert_eq!(fixture.names_after(HOUR), ["anna", "busy", "bob"]);
+    assert_eq!(fixture.table.tokens().count(), 0);
 
-    it.apply(MemberChange::Renew {
-        member: it.table.named("busy").unwrap().id,
-    })
-    .unwrap();
-    assert_eq!(it.names_after(CERTIFICATE_LIFETIME), ["anna", "busy"]);
-    assert_eq!(it.names_after(HOUR), ["anna"]);
+    fixture
+        .apply(MemberChange::Renew {
+            member: fixture.table.named("busy").unwrap().id,
+        })
+        .unwrap();
+    assert_eq!(fixture.names_after(CERTIFICATE_LIFETIME), ["anna", "busy"]);
+    assert_eq!(fixture.names_after(HOUR), ["anna"]);
 }

@@ -60,16 +60,21 @@ impl Window {
 impl State {
     /// Claims a worker for the first of these classes that any worker can run.
     pub(super) fn claim_worker(&mut self, classes: &[u32], capacity: ClusterCapacity) {
-        let has_claim = |class: &u32| self.scheduler.claims.iter().any(|it| it.class == *class);
+        let has_claim = |class: &u32| {
+            self.scheduler
+                .claims
+                .iter()
+                .any(|claim| claim.class == *class)
+        };
         let mut classes: Vec<u32> = self
             .startable(classes)
-            .filter(|it| !has_claim(it))
+            .filter(|class| !has_claim(class))
             .collect();
         classes.sort_by_cached_key(|class| self.serving_order(*class));
         let options = classes.into_iter().map(|class| {
             let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
             let claims = workers.map(|worker| Claim { class, worker });
-            let mut claims: Vec<Claim> = claims.filter(|it| self.is_claimable(*it)).collect();
+            let mut claims: Vec<Claim> = claims.filter(|claim| self.is_claimable(*claim)).collect();
             claims.sort_by_key(|claim| Reverse(self.workers.get(claim.worker).free_cpu_millis()));
             claims
         });
@@ -108,10 +113,11 @@ impl State {
     fn idles_beyond_share(&self, claim: Claim, capacity: ClusterCapacity) -> bool {
         let class = &self.scheduler.classes[claim.class as usize];
         let claims = self.scheduler.claims.iter().copied().chain([claim]);
-        let own = claims
-            .filter(|it| self.scheduler.classes[it.class as usize].namespace == class.namespace);
+        let own = claims.filter(|other| {
+            self.scheduler.classes[other.class as usize].namespace == class.namespace
+        });
         let claimed = own
-            .map(|it| self.claimed_by(it))
+            .map(|other| self.claimed_by(other))
             .fold(Allocation::default(), Allocation::plus);
         self.workers.get(claim.worker).free_cpu_millis() > 0
             && self.exceeds_fair_share(&class.namespace, claimed, capacity)
@@ -138,10 +144,12 @@ impl State {
         let own: Vec<_> = classes
             .filter(|other| other.namespace == class.namespace)
             .collect();
-        let cpu_millis: u64 = own.iter().map(|it| u64::from(it.cpu_millis())).sum();
+        let cpu_millis: u64 = own.iter().map(|other| u64::from(other.cpu_millis())).sum();
         cpu_millis + self.claimed_by(claim).cpu_millis <= u64::from(worker.cpu_millis)
             && class.placement.amounts.iter().all(|(name, needed)| {
-                let held = own.iter().map(|it| amount_of(&it.placement.amounts, name));
+                let held = own
+                    .iter()
+                    .map(|other| amount_of(&other.placement.amounts, name));
                 held.fold(*needed, u64::saturating_add) <= amount_of(&worker.resources, name)
             })
     }
@@ -152,7 +160,7 @@ impl State {
             .scheduler
             .accounts
             .values()
-            .filter_map(|it| it.overclaiming_since);
+            .filter_map(|account| account.overclaiming_since);
         if let Some(change) = starts.map(|since| Window::at(since, now).until).min() {
             self.scheduler.recheck(change);
         }
@@ -189,12 +197,14 @@ impl State {
         };
         let worker = self.workers.get(number);
         let resources = class.placement.amounts.iter().map(|(name, _)| {
-            slots(worker.free_resource(name), &|it| {
-                amount_of(&it.placement.amounts, name)
+            slots(worker.free_resource(name), &|claimant| {
+                amount_of(&claimant.placement.amounts, name)
             })
         });
         resources.fold(
-            slots(worker.free_cpu_millis(), &|it| it.cpu_millis().into()),
+            slots(worker.free_cpu_millis(), &|claimant| {
+                claimant.cpu_millis().into()
+            }),
             u64::min,
         )
     }

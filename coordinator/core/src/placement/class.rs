@@ -96,7 +96,7 @@ impl SchedulingClass {
                 .placement
                 .amounts
                 .iter()
-                .all(|(name, it)| amount_of(&worker.resources, name) >= *it)
+                .all(|(name, amount)| amount_of(&worker.resources, name) >= *amount)
             && self.mismatched_label(worker).is_none()
     }
 
@@ -110,7 +110,8 @@ impl SchedulingClass {
         labels.find_map(|(key, required)| {
             let found = label_of(&worker.labels, key)
                 .and_then(|value| SecretLocation::label_in(&self.namespace, key, value));
-            let is_match = found.is_some_and(|it| it == required || it == PLACEMENT_WILDCARD);
+            let is_match =
+                found.is_some_and(|value| value == required || value == PLACEMENT_WILDCARD);
             (!is_match).then_some((key.as_str(), found))
         })
     }

@@ -129,7 +129,7 @@ impl Scheduler {
     ) {
         let smallest = contenders
             .clone()
-            .map(|it| self.account(it).lead)
+            .map(|namespace| self.account(namespace).lead)
             .min()
             .unwrap_or(0);
         for namespace in contenders {
@@ -144,7 +144,7 @@ impl State {
             .scheduler
             .accounts
             .keys()
-            .map(|it| u128::from(self.namespaces.weight(it)));
+            .map(|other| u128::from(self.namespaces.weight(other)));
         let fair_share = WHOLE_SHARE / weights.sum::<u128>().max(1);
         let mut capacity = ClusterCapacity {
             fair_share,
@@ -154,7 +154,7 @@ impl State {
             .workers
             .rows
             .iter()
-            .filter(|it| it.is_ready(self.leader_epoch))
+            .filter(|worker| worker.is_ready(self.leader_epoch))
         {
             capacity.leases += u64::from(self.ruleset.worker_leases);
             capacity.resources = capacity.resources.plus(Allocation {
@@ -206,7 +206,7 @@ impl State {
 
         let blocked = waiting
             .iter()
-            .filter(|(_, it)| self.startable(it).any(has_worker));
+            .filter(|(_, classes)| self.startable(classes).any(has_worker));
         let blocked: Vec<&Namespace> = blocked.map(|(namespace, _)| namespace).collect();
         let mut accounts = std::mem::take(&mut self.scheduler.accounts);
         for (namespace, account) in &mut accounts {
@@ -235,8 +235,8 @@ impl State {
                 .checked_div(whole.into())
                 .unwrap_or(0)
         };
-        let fractions =
-            QuotaResource::ALL.map(|it| fraction(used.of(it), capacity.resources.of(it)));
+        let fractions = QuotaResource::ALL
+            .map(|resource| fraction(used.of(resource), capacity.resources.of(resource)));
         let dominant = fractions
             .into_iter()
             .fold(fraction(leases, capacity.leases), u128::max);

@@ -110,9 +110,11 @@ impl State {
         let mut contenders: Vec<Contender<'_>> = round.waiting.iter().map(contender).collect();
         while let Some(index) = match contenders.len() {
             1 => Some(0),
-            _ => self
-                .scheduler
-                .next_turn(contenders.iter().map(|it| (it.namespace, it.standing))),
+            _ => self.scheduler.next_turn(
+                contenders
+                    .iter()
+                    .map(|contender| (contender.namespace, contender.standing)),
+            ),
         } {
             if round.grants >= self.ruleset.grants {
                 self.scheduler.is_unfinished = true;
@@ -126,13 +128,13 @@ impl State {
             match self.take_turn(&mut contenders[index], is_alone, round, out) {
                 TurnResult::Granted => {
                     self.scheduler
-                        .rebase_leads(contenders.iter().map(|it| it.namespace));
+                        .rebase_leads(contenders.iter().map(|contender| contender.namespace));
                     self.restart_windows(&contenders[index], round);
                 }
                 TurnResult::Claimed => {}
                 TurnResult::Finished => {
                     let finished = contenders.remove(index);
-                    if let Some(capacity) = round.shared.filter(|_| !is_alone) {
+                    if !is_alone && let Some(capacity) = round.shared {
                         self.claim_worker(finished.classes, capacity);
                     }
                     continue;
@@ -208,12 +210,15 @@ impl State {
                 .cloned();
             if search
                 .as_mut()
-                .is_some_and(|it| self.place(it, false, &mut contender.pairs, round, out))
+                .is_some_and(|search| self.place(search, false, &mut contender.pairs, round, out))
             {
                 return TurnResult::Granted;
             }
 
-            if let Some(capacity) = round.shared.filter(|it| self.is_justified(claim, *it)) {
+            if let Some(capacity) = round
+                .shared
+                .filter(|capacity| self.is_justified(claim, *capacity))
+            {
                 self.add_claim(claim, capacity);
                 contender.claimed.cpu_millis = self.scheduler.cpu_millis(claim.class).into();
                 return TurnResult::Claimed;
@@ -365,7 +370,10 @@ impl State {
     /// The time until which the class waits for the exclusive processes of the old cluster.
     pub(crate) fn held_after_restore(&self, class: u32) -> Option<LogTime> {
         let is_exclusive = self.scheduler.classes[class as usize].guarantees.exclusive;
-        self.lost_processes.unknown_until.filter(|_| is_exclusive)
+        if !is_exclusive {
+            return None;
+        }
+        self.lost_processes.unknown_until
     }
 
     /// Whether the class has a ready trial that lacks nothing but a worker.
@@ -441,7 +449,7 @@ impl State {
 
     /// An isolated trial shares its worker with no other lease.
     pub(crate) fn is_compatible(&self, worker: &WorkerRow, class: &SchedulingClass) -> bool {
-        worker.leases == 0 || !class.is_isolated && !self.has_isolated(worker)
+        worker.leases == 0 || (!class.is_isolated && !self.has_isolated(worker))
     }
 
     pub(super) fn has_isolated(&self, worker: &WorkerRow) -> bool {

@@ -134,10 +134,10 @@ impl State {
 fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
     let bound = run
         .task_of(row)
-        .and_then(|it| run.bind(row, &run.graph.tasks[it.0 as usize]).ok());
+        .and_then(|task| run.bind(row, &run.graph.tasks[task.0 as usize]).ok());
     let mut patterns = bound
         .iter()
-        .flat_map(|it| it.task.catalog.get.iter())
+        .flat_map(|bound| bound.task.catalog.get.iter())
         .peekable();
     let mut files = Vec::new();
     if patterns.peek().is_some() {
@@ -173,7 +173,10 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
 }
 
 fn large_artifact(artifact: &Artifact) -> Option<InputFile> {
-    large_input(artifact.hash(), artifact.size()).filter(|_| artifact.is_stored())
+    if !artifact.is_stored() {
+        return None;
+    }
+    large_input(artifact.hash(), artifact.size())
 }
 
 /// A file, directory or object that is a whole value.

@@ -138,7 +138,7 @@ impl Scheduler {
         let mut waiting = WaitingClasses::new();
         for (number, class) in (0..)
             .zip(&self.classes)
-            .filter(|(_, it)| !it.waiting.is_empty())
+            .filter(|(_, class)| !class.waiting.is_empty())
         {
             waiting
                 .entry(class.namespace.clone())

@@ -126,7 +126,8 @@ impl State {
                 resource,
                 limit,
                 used: account.used.of(resource),
-                reserved: reserved.map_or(0, |it| classes[it as usize].allocation().of(resource)),
+                reserved: reserved
+                    .map_or(0, |other| classes[other as usize].allocation().of(resource)),
                 needed,
             })
         })
@@ -156,7 +157,7 @@ impl State {
                 .iter()
                 .copied()
                 .filter(is_overdue)
-                .min_by_key(|it| class(*it).blocked_since)
+                .min_by_key(|number| class(*number).blocked_since)
         });
         if next != previous {
             self.scheduler.account_mut(namespace).quota_reserved_for = next;

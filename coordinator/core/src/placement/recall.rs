@@ -42,7 +42,7 @@ impl State {
     pub(super) fn recall_contested(&mut self, waiting: &WaitingClasses, out: &mut ApplyOutput) {
         let contested = self.workers.rows.iter().filter(|worker| {
             self.prefetching_namespace(worker)
-                .is_some_and(|it| self.has_rival(it, worker, waiting))
+                .is_some_and(|namespace| self.has_rival(namespace, worker, waiting))
         });
         let leases = contested.flat_map(|worker| self.prefetched(worker));
         let fences = leases

@@ -67,7 +67,8 @@ impl RunRow {
             CompositeMode::Nested { arguments, .. } => (arguments.len(), 0),
             CompositeMode::Dynamic { arguments, .. } => (
                 arguments.len(),
-                self.section_source(row).map_or(0, |it| it.raw_json().len()),
+                self.section_source(row)
+                    .map_or(0, |source| source.raw_json().len()),
             ),
             CompositeMode::Conditional {
                 parameter,
@@ -137,7 +138,9 @@ impl RunRow {
             .env
             .iter()
             .map(|(_, value)| Template(value));
-        let mut names = values.flat_map(Template::placeholders).map(|it| it.name());
+        let mut names = values
+            .flat_map(Template::placeholders)
+            .map(|placeholder| placeholder.name());
         !self.frames.get(self.nodes.get(row).frame).is_root()
             && names.any(|name| {
                 task.argument(name).is_some()
@@ -157,7 +160,13 @@ impl RunRow {
 
         let find = |name: &str| scope::find(self, row, name);
         let arguments = task.arguments.iter().flatten();
-        let arguments = arguments.map(|it| (it.name(), it.source(), it.resolve(&find).ok()));
+        let arguments = arguments.map(|argument| {
+            (
+                argument.name(),
+                argument.source(),
+                argument.resolve(&find).ok(),
+            )
+        });
         let substituted = task
             .substituted_names()
             .map(|name| (name, Some(name), find(name)));

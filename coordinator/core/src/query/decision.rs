@@ -74,72 +74,74 @@ impl State {
         if !row.deciding.contains(&node) {
             return None;
         }
-        let request = |kind| DecisionRequest {
+
+        let kind = if let Some(message) = row.approval_message(node) {
+            DecisionKind::Approval { message }
+        } else if row.waits.contains_key(&node) {
+            row.wait_decision(node)?
+        } else if row.awaiting_content.contains(&node) {
+            content_decision(row, node)?
+        } else {
+            condition_decision(row, node)?
+        };
+        Some(DecisionRequest {
             run,
             node,
             ticket: row.nodes.get(node).at,
             kind,
-        };
-
-        if let Some(message) = row.approval_message(node) {
-            return Some(request(DecisionKind::Approval { message }));
-        }
-        if row.waits.contains_key(&node) {
-            return row.wait_decision(node).map(request);
-        }
-
-        if row.awaiting_content.contains(&node)
-            && let Some(items) = row.items_request(node)
-        {
-            return Some(request(DecisionKind::Items(items)));
-        }
-
-        if row.awaiting_content.contains(&node) {
-            let CompositeMode::Dynamic {
-                secrets,
-                data_folder,
-                executor,
-                cache_defaults,
-                value_defaults,
-                ..
-            } = &row.composite_at(node)?.mode
-            else {
-                return None;
-            };
-            return Some(request(DecisionKind::Section {
-                value: row.section_source(node)?,
-                secrets: secrets.clone(),
-                data_folder: data_folder.clone(),
-                executor: executor.clone(),
-                cache_defaults: cache_defaults.clone(),
-                value_defaults: value_defaults.clone(),
-            }));
-        }
-
-        let condition = row.condition(node)?;
-        let frame = row.frames.get(row.nodes.get(node).frame);
-        let section = row.graph.graph.section(condition.section);
-        let state = |no: &NodeNo| {
-            (
-                section.name(*no).to_owned(),
-                row.nodes.get(frame.row(*no)).status,
-            )
-        };
-
-        let when = condition.when.clone()?;
-        // The search covers the whole section, so skip it unless needed.
-        let needs_failure = when.contains("failure");
-        Some(request(DecisionKind::Condition {
-            parameters: scope::of_node(row, node),
-            states: condition.referenced_steps.iter().map(state).collect(),
-            has_failed: if condition.ends_section {
-                section_has_failed(row, node)
-            } else {
-                needs_failure && has_upstream_failure(row, node, section)
-            },
-            when,
-        }))
+        })
     }
+}
+
+/// The decision that gives a composite its items or its generated section.
+fn content_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
+    if let Some(items) = run.items_request(node) {
+        return Some(DecisionKind::Items(items));
+    }
+
+    let CompositeMode::Dynamic {
+        secrets,
+        data_folder,
+        executor,
+        cache_defaults,
+        value_defaults,
+        ..
+    } = &run.composite_at(node)?.mode
+    else {
+        return None;
+    };
+    Some(DecisionKind::Section {
+        value: run.section_source(node)?,
+        secrets: secrets.clone(),
+        data_folder: data_folder.clone(),
+        executor: executor.clone(),
+        cache_defaults: cache_defaults.clone(),
+        value_defaults: value_defaults.clone(),
+    })
+}
+
+fn condition_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
+    let condition = run.condition(node)?;
+    let frame = run.frames.get(run.nodes.get(node).frame);
+    let section = run.graph.graph.section(condition.section);
+    let state = |no: &NodeNo| {
+        let status = run.nodes.get(frame.row(*no)).status;
+        (section.name(*no).to_owned(), status)
+    };
+
+    let when = condition.when.clone()?;
+    // The search covers the whole section, so skip it unless needed.
+    let needs_failure = when.contains("failure");
+    Some(DecisionKind::Condition {
+        parameters: scope::of_node(run, node),
+        states: condition.referenced_steps.iter().map(state).collect(),
+        has_failed: if condition.ends_section {
+            section_has_failed(run, node)
+        } else {
+            needs_failure && has_upstream_failure(run, node, section)
+        },
+        when,
+    })
 }
 
 /// Whether the section of a node failed, ignoring finalizers.

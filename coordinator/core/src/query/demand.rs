@@ -63,7 +63,7 @@ impl State {
             let key = (
                 class.cpu_millis(),
                 placement,
-                time_limit.filter(|_| by_time_limit),
+                if by_time_limit { time_limit } else { None },
                 &class.namespace,
             );
             let demand = demands.entry(key).or_insert_with_key(|key| WorkerDemand {

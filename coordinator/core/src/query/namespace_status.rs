@@ -26,7 +26,7 @@ pub struct NamespaceStatus {
 impl State {
     /// All namespaces, by name.
     pub fn namespace_statuses(&self) -> Vec<NamespaceStatus> {
-        let status = |(namespace, settings): (&Namespace, &NamespaceSettings)| {
+        let status = |namespace: &Namespace, settings: &NamespaceSettings| {
             let runs = self.runs.quotas.get(namespace);
             NamespaceStatus {
                 namespace: namespace.clone(),
@@ -43,13 +43,17 @@ impl State {
             .namespaces
             .settings
             .iter()
-            .map(|it| (it.0, status(it)))
+            .map(|(namespace, settings)| (namespace, status(namespace, settings)))
             .collect();
         for (_, run) in self.runs.live() {
             let Some(status) = all.get_mut(&run.namespace) else {
                 continue;
             };
-            status.waiting_steps += run.queues.iter().map(|it| u64::from(it.len)).sum::<u64>();
+            status.waiting_steps += run
+                .queues
+                .iter()
+                .map(|queue| u64::from(queue.len))
+                .sum::<u64>();
         }
 
         for (_, lease) in self

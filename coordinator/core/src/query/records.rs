@@ -22,9 +22,13 @@ use super::inputs::InputTracker;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::rules::retry_step::RestartTarget;
 use crate::state::State;
+use crate::state::composite::GroupRow;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::RunRow;
 use crate::state::trial::TrialRow;
+
+/// An output of a step. The rank also tells how it was written.
+type RankedOutput = (Arc<str>, Rank, Value);
 
 /// The next record of a composite.
 enum CompositeEntry {
@@ -436,100 +440,70 @@ impl RunRow {
         }
     }
 
+    /// The frames of a node; None unless it is a composite that has started.
+    pub(super) fn group_of(
+        &self,
+        section: SectionNo,
+        no: NodeNo,
+        summary: &NodeSummary,
+    ) -> Option<&GroupRow> {
+        let kind = self.graph.graph.section(section).kind(no);
+        let is_group = matches!(kind, NodeKind::Composite(_)) && summary.group != NONE;
+        is_group.then(|| self.groups.get(summary.group))
+    }
+
+    pub(super) fn last_trial(&self, summary: &NodeSummary) -> Option<&TrialRow> {
+        (summary.last_trial != NONE).then(|| self.trials.get(summary.last_trial))
+    }
+
     fn node_record(&self, state: &State, block: &mut FrameCursor, no: NodeNo) -> NodeRecord {
+        let section = block.section;
         let summary = self.node_summary(block.location, no);
-        let section = self.graph.graph.section(block.section);
-        let is_group = matches!(section.kind(no), NodeKind::Composite(_)) && summary.group != NONE;
-        let mut trials = Vec::new();
-        let mut trial = summary.last_trial;
-        while trial != NONE {
-            let row = self.trials.get(trial);
-            trials.push(row);
-            trial = row.previous;
-        }
+        let path: Arc<str> = self.graph.graph.path(section, no, &block.indices).into();
+        let imported = self.imported(section, no, &block.indices);
+        let reused = match summary.end_reason {
+            EndReason::Reused => imported.as_ref(),
+            _ => None,
+        };
 
-        let imported = self.imported(block.section, no, &block.indices);
-        let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
-        let reused = imported
-            .as_ref()
-            .filter(|_| summary.end_reason == EndReason::Reused);
-        let mut outputs: Vec<(Arc<str>, Rank, Value)> = Vec::new();
-        if is_group {
-            let written = &self.groups.get(summary.group).outputs;
-            written.for_each(&mut |name, rank, value| {
-                outputs.push((name.clone(), rank, value.clone()));
-            });
-        } else if matches!(summary.status, NodeStatus::Succeeded | NodeStatus::Failed) {
-            let details = trials.first().and_then(|trial| trial.details.as_deref());
-            // The parameters of a failed step are discarded.
-            let is_visible = |name: &str| {
-                let is_success = summary.status == NodeStatus::Succeeded;
-                is_success || OutputKind::of(name).survives_failure()
-            };
-            let written = details.iter().flat_map(|details| &details.outputs);
-            let written = written.filter(|output| is_visible(&output.key));
-            let rank = |way| rank_of(self.rank(block.section, no), way);
-            outputs.extend(written.map(|output| {
-                (
-                    output.key.clone(),
-                    rank(output.source),
-                    output.value.clone(),
-                )
-            }));
-        }
-
+        let mut outputs = self.own_outputs(section, no, &summary);
         if let Some(reused) = reused {
-            let rank = |name| rank_of(self.rank(block.section, no), reused.source_of(name));
-            let own = reused.outputs.iter();
-            outputs.extend(own.map(|(name, value)| (name.clone(), rank(name), value.clone())));
+            for (name, value) in &reused.outputs {
+                let rank = rank_of(self.rank(section, no), reused.source_of(name));
+                outputs.push((name.clone(), rank, value.clone()));
+            }
         }
 
         let reason = match reused {
             Some(reused) => reused.reason.clone(),
             None => self
-                .describe_end(block.location, block.section, no, &summary, &block.indices)
+                .describe_end(block.location, section, no, &summary, &block.indices)
                 .into(),
         };
-
         let approval = match summary.end_reason {
             EndReason::ApprovalDecided => self
-                .approval_decision(block.section, no, &block.indices)
+                .approval_decision(section, no, &block.indices)
                 .cloned()
                 .map(Box::new),
             _ => reused.and_then(|reused| reused.approval.clone()),
         };
-
-        let path: Arc<str> = self
-            .graph
-            .graph
-            .path(block.section, no, &block.indices)
-            .into();
         let wait_ended_at = match summary.end_reason {
             EndReason::WaitEnded => self.wait_ends.get(&path).copied(),
             _ => reused.and_then(|reused| reused.wait_ended_at),
         };
-        let mut own = Vec::new();
-        if let NodeKind::Task(task) = section.kind(no) {
-            let task = self.graph.graph.task(task);
-            own.extend(
-                trials
-                    .iter()
-                    .rev()
-                    .map(|trial| attempt_record(state, block, task, trial)),
-            );
-            if summary.status == NodeStatus::Leased {
-                own.extend(self.running_attempt(state, block, task, no));
-            }
+
+        let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
+        let mut attempts = imported.map_or_else(Vec::new, |imported| imported.attempts);
+        for mut attempt in self.own_attempts(state, block, no, &summary) {
+            attempt.number += earlier_attempts;
+            attempts.push(attempt);
         }
 
-        let mut attempts = imported.map_or_else(Vec::new, |imported| imported.attempts);
-        attempts.extend(own.into_iter().map(|own| AttemptRecord {
-            number: earlier_attempts + own.number,
-            ..own
-        }));
-        block
-            .input_tracker
-            .mark_emitted(outputs.iter().map(|(name, rank, _)| (name, *rank)));
+        let emitted = outputs.iter().map(|(name, rank, _)| (name, *rank));
+        block.input_tracker.mark_emitted(emitted);
+
+        let has_ended = summary.status.has_ended();
+        let group = self.group_of(section, no, &summary);
         NodeRecord {
             path,
             status: summary.status,
@@ -537,25 +511,73 @@ impl RunRow {
             approval,
             wait_ended_at,
             attempts,
-            end_index: summary
-                .status
-                .has_ended()
-                .then_some(LogIndex(summary.ended_at)),
-            exported: outputs
-                .iter()
-                .filter(|(_, rank, _)| output_source_of(*rank) == OutputSource::Variable)
-                .map(|(name, ..)| name.clone())
-                .collect(),
+            end_index: has_ended.then_some(LogIndex(summary.ended_at)),
+            exported: exported_names(&outputs),
             outputs: outputs
                 .into_iter()
                 .map(|(name, _, value)| (name, value))
                 .collect(),
-            frame_count: if is_group {
-                self.groups.get(summary.group).frame_count()
-            } else {
-                0
-            },
+            frame_count: group.map_or(0, |group| group.frame_count()),
         }
+    }
+
+    /// What a node has written in this generation.
+    fn own_outputs(
+        &self,
+        section: SectionNo,
+        no: NodeNo,
+        summary: &NodeSummary,
+    ) -> Vec<RankedOutput> {
+        let mut outputs: Vec<RankedOutput> = Vec::new();
+        if let Some(group) = self.group_of(section, no, summary) {
+            group.outputs.for_each(&mut |name, rank, value| {
+                outputs.push((name.clone(), rank, value.clone()));
+            });
+        } else if matches!(summary.status, NodeStatus::Succeeded | NodeStatus::Failed)
+            && let Some(trial) = self.last_trial(summary)
+            && let Some(details) = &trial.details
+        {
+            let is_success = summary.status == NodeStatus::Succeeded;
+            for output in &details.outputs {
+                // The parameters of a failed step are discarded.
+                if is_success || OutputKind::of(&output.key).survives_failure() {
+                    let rank = rank_of(self.rank(section, no), output.source);
+                    outputs.push((output.key.clone(), rank, output.value.clone()));
+                }
+            }
+        }
+        outputs
+    }
+
+    /// The attempts of a node in this generation, oldest first and numbered from 1.
+    fn own_attempts(
+        &self,
+        state: &State,
+        block: &mut FrameCursor,
+        no: NodeNo,
+        summary: &NodeSummary,
+    ) -> Vec<AttemptRecord> {
+        let NodeKind::Task(task) = self.graph.graph.section(block.section).kind(no) else {
+            return Vec::new();
+        };
+        let task = self.graph.graph.task(task);
+
+        let mut trials = Vec::new();
+        let mut number = summary.last_trial;
+        while number != NONE {
+            let trial = self.trials.get(number);
+            trials.push(trial);
+            number = trial.previous;
+        }
+
+        let mut attempts = Vec::new();
+        for trial in trials.into_iter().rev() {
+            attempts.push(attempt_record(state, block, task, trial));
+        }
+        if summary.status == NodeStatus::Leased {
+            attempts.extend(self.running_attempt(state, block, task, no));
+        }
+        attempts
     }
 
     /// The attempt that is leased now, as far as the state knows it.
@@ -596,6 +618,14 @@ impl RunRow {
             record_index: LogIndex::default(),
         })
     }
+}
+
+fn exported_names(outputs: &[RankedOutput]) -> Vec<Arc<str>> {
+    outputs
+        .iter()
+        .filter(|(_, rank, _)| output_source_of(*rank) == OutputSource::Variable)
+        .map(|(name, ..)| name.clone())
+        .collect()
 }
 
 fn log_on(state: &State, worker: WorkerNo, log: LogRange) -> LogRange {

@@ -36,7 +36,7 @@ impl CallIndex {
                         };
                         index.by_function.entry(path.to_owned()).or_default()
                     }
-                    NodeKind::Composite(it) if graph.composite(it).is_dynamic() => {
+                    NodeKind::Composite(composite) if graph.composite(composite).is_dynamic() => {
                         &mut index.generated
                     }
                     _ => continue,

@@ -4,24 +4,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::cache_status::CacheStatus;
-use dagmar_common::graph::{Graph, NodeKind};
+use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Fence, NodeNo, RunId, RunNo, SectionNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::watch::StepProgress;
 use dagmar_common::record::{
-    NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus, display,
+    AttemptStatus, NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus, display,
 };
 use dagmar_common::scope::Scope;
-use dagmar_common::time::WallTime;
+use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 
 use super::records::FrameLocation;
 use super::{NodeRecords, RunningTrials};
 use crate::state::State;
-use crate::state::node::{EndReason, NONE, NodeSummary};
+use crate::state::node::{EndReason, NodeSummary};
 use crate::state::run::RunRow;
 use crate::state::run_quota::RunQuotaStatus;
+use crate::state::trial::TrialRow;
 
 /// The search for nested maps visits at most this many frames, whatever the size of the run.
 const FRAMES_SEARCHED_MAX: usize = 4_096;
@@ -264,75 +265,59 @@ impl RunRow {
     }
 
     fn step_progress(&self, no: NodeNo, running: Option<&RunningTrials>) -> StepProgress {
-        let section = self.graph.graph.root();
+        let root = SectionNo(0);
         let first = self.frames.get(0).first_row;
         let node = self.nodes.get(first + no.0);
         let fence = Fence(node.fence);
         let summary = NodeSummary::from_row(node);
-        let is_group = matches!(section.kind(no), NodeKind::Composite(_)) && summary.group != NONE;
-        let group = is_group.then(|| self.groups.get(summary.group));
-        let trial = (summary.last_trial != NONE).then(|| self.trials.get(summary.last_trial));
-        let is_leased = summary.status == NodeStatus::Leased && !is_group;
+        let group = self.group_of(root, no, &summary);
+        let trial = self.last_trial(&summary);
+        let is_leased = summary.status == NodeStatus::Leased && group.is_none();
         let is_running = is_leased && running.is_none_or(|running| running.contains(fence));
-        let imported = self.imported(SectionNo(0), no, &[]);
+
+        let imported = self.imported(root, no, &[]);
         let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
-        let reused = imported.filter(|_| summary.end_reason == EndReason::Reused);
-        let own = trial.map(|trial| {
-            (
-                earlier_attempts + u32::from(trial.number),
-                trial.started_at,
-                trial.status,
-                trial.duration,
-            )
-        });
-        let last = own.or_else(|| {
-            let last = reused.as_ref()?.attempts.last()?;
-            Some((last.number, last.started_at, last.status, last.duration))
-        });
-        let is_cached = match &reused {
-            Some(reused) => CacheStatus::is_hit_in(&reused.outputs),
-            None => {
-                let details = trial.and_then(|trial| trial.details.as_deref());
-                let mut outputs = details.into_iter().flat_map(|details| &details.outputs);
-                let status = outputs.find(|output| OutputKind::CacheStatus.matches(&output.key));
-                summary.status == NodeStatus::Succeeded
-                    && status
-                        .is_some_and(|it| CacheStatus::is_hit_in(&[(&*it.key, it.value.clone())]))
-            }
+        let reused = match summary.end_reason {
+            EndReason::Reused => imported,
+            _ => None,
         };
 
+        let last = match trial {
+            Some(trial) => Some(LastAttempt::of_trial(trial, earlier_attempts)),
+            None => reused.as_ref().and_then(LastAttempt::of_record),
+        };
+        let is_cached = match &reused {
+            Some(reused) => CacheStatus::is_hit_in(&reused.outputs),
+            None => summary.status == NodeStatus::Succeeded && trial.is_some_and(is_cache_hit),
+        };
         let reason = match reused {
             Some(reused) => reused.reason,
             None => self
-                .describe_end(
-                    FrameLocation::Open { first },
-                    SectionNo(0),
-                    no,
-                    &summary,
-                    &[],
-                )
+                .describe_end(FrameLocation::Open { first }, root, no, &summary, &[])
                 .into(),
         };
 
         StepProgress {
-            name: section.name(no).into(),
+            name: self.graph.graph.root().name(no).into(),
             status: if is_leased && !is_running {
                 NodeStatus::Ready
             } else {
                 summary.status
             },
             // A lost attempt has the same number as the next one.
-            attempt: match last {
-                _ if is_running => earlier_attempts + u32::from(node.failed_attempts) + 1,
-                last => last.map_or(0, |(number, ..)| number),
+            attempt: if is_running {
+                earlier_attempts + u32::from(node.failed_attempts) + 1
+            } else {
+                last.map_or(0, |last| last.number)
             },
-            started_at: match last {
-                _ if is_running => running.and_then(|running| running.started_at(fence)),
-                last => last.map(|(_, started_at, ..)| started_at),
+            started_at: if is_running {
+                running.and_then(|running| running.started_at(fence))
+            } else {
+                last.map(|last| last.started_at)
             },
             duration: last
-                .filter(|(.., status, _)| summary.status.has_ended() && status.has_duration())
-                .map(|(.., duration)| duration),
+                .filter(|last| summary.status.has_ended() && last.status.has_duration())
+                .map(|last| last.duration),
             is_map: group.is_some_and(|group| self.composite(group).is_map()),
             frame_count: group.map_or(0, |group| group.frame_count()),
             succeeded_frame_count: group.map_or(0, |group| group.succeeded_frame_count()),
@@ -342,4 +327,45 @@ impl RunRow {
             is_cached,
         }
     }
+}
+
+/// What the progress of a step shows of its latest ended attempt.
+#[derive(Clone, Copy)]
+struct LastAttempt {
+    number: u32,
+    status: AttemptStatus,
+    started_at: WallTime,
+    duration: Span,
+}
+
+impl LastAttempt {
+    fn of_trial(trial: &TrialRow, earlier_attempts: u32) -> Self {
+        LastAttempt {
+            number: earlier_attempts + u32::from(trial.number),
+            status: trial.status,
+            started_at: trial.started_at,
+            duration: trial.duration,
+        }
+    }
+
+    fn of_record(record: &NodeRecord) -> Option<Self> {
+        let attempt = record.attempts.last()?;
+        Some(LastAttempt {
+            number: attempt.number,
+            status: attempt.status,
+            started_at: attempt.started_at,
+            duration: attempt.duration,
+        })
+    }
+}
+
+fn is_cache_hit(trial: &TrialRow) -> bool {
+    let Some(details) = &trial.details else {
+        return false;
+    };
+    details
+        .outputs
+        .iter()
+        .find(|output| OutputKind::CacheStatus.matches(&output.key))
+        .is_some_and(|output| CacheStatus::is_hit_in(&[(&*output.key, output.value.clone())]))
 }

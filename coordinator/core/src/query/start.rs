@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{BoundTask, Return, Task, is_inside};
 use dagmar_common::ids::{Fence, LogIndex, TaskNo, WorkerNo};
-use dagmar_common::lease::{Reuse, StartTrial, TrialName};
+use dagmar_common::lease::{MapNames, Reuse, StartTrial, TrialName};
 
 use super::scope;
 use crate::rules::merge::list_names;
 use crate::state::State;
+use crate::state::lease::LeaseRow;
 use crate::state::run::RunRow;
 
 impl State {
@@ -23,7 +24,6 @@ impl State {
         let row = lease.node;
         let node = run.nodes.get(row);
         let frame = run.frames.get(node.frame);
-        let no = frame.node(row);
 
         // A node whose task cannot be bound has failed before it became ready.
         let BoundTask { task, arguments } =
@@ -33,7 +33,7 @@ impl State {
             None => (scope::of_node(run, row), scope::map_names(run, node.frame)),
         };
         let path: Arc<str> = if frame.is_root() {
-            run.section(node.frame).name(no).into()
+            run.section(node.frame).name(frame.node(row)).into()
         } else {
             run.path(row).into()
         };
@@ -57,43 +57,11 @@ impl State {
         };
 
         let preceding_steps = run.preceding_steps(row).map(Arc::new);
-        let is_named = || {
-            context
-                .rerun_steps
-                .iter()
-                .any(|named| is_inside(&path, named))
-        };
-
-        let reuse = if run.earlier_attempts(row) == 0 && node.failed_attempts == 0 {
-            Reuse::Cache
-        } else if node.failed_attempts > 0 || is_named() {
-            Reuse::Nothing
-        } else if context.rerun_steps.is_empty() && preceding_steps.is_none() {
-            Reuse::OwnResult
-        } else {
-            Reuse::Cache
-        };
+        let reuse = allowed_reuse(run, row, &path, preceding_steps.is_some());
 
         Some(StartTrial {
             fence,
-            name: TrialName {
-                run: run.number,
-                namespace: run.namespace.clone(),
-                run_id: run.id.clone(),
-                origin: context.export_time.unwrap_or(run.submitted),
-                tag: run.tag.clone(),
-                scheduled_time: context.scheduled_time,
-                path,
-                node: no,
-                attempt: run.earlier_attempts(row) + u32::from(node.failed_attempts) + 1,
-                indices: if frame.is_root() {
-                    Arc::default()
-                } else {
-                    scope::item_numbers(run, node.frame)
-                },
-                maps,
-                granted: LogIndex(lease.granted_at),
-            },
+            name: trial_name(run, lease, path, maps),
             task,
             scope,
             kinds: Arc::clone(&run.graph.parameter_kinds),
@@ -104,6 +72,46 @@ impl State {
             project,
             in_place_snapshot: context.in_place_snapshot,
         })
+    }
+}
+
+fn trial_name(run: &RunRow, lease: &LeaseRow, path: Arc<str>, maps: Arc<[MapNames]>) -> TrialName {
+    let row = lease.node;
+    let node = run.nodes.get(row);
+    let frame = run.frames.get(node.frame);
+    let context = &run.context.fields;
+    TrialName {
+        run: run.number,
+        namespace: run.namespace.clone(),
+        run_id: run.id.clone(),
+        origin: context.export_time.unwrap_or(run.submitted),
+        tag: run.tag.clone(),
+        scheduled_time: context.scheduled_time,
+        path,
+        node: frame.node(row),
+        attempt: run.earlier_attempts(row) + u32::from(node.failed_attempts) + 1,
+        indices: if frame.is_root() {
+            Arc::default()
+        } else {
+            scope::item_numbers(run, node.frame)
+        },
+        maps,
+        granted: LogIndex(lease.granted_at),
+    }
+}
+
+/// Which stored result a trial may take instead of running.
+fn allowed_reuse(run: &RunRow, row: u32, path: &str, has_preceding_steps: bool) -> Reuse {
+    let failed_attempts = run.nodes.get(row).failed_attempts;
+    let rerun_steps = &run.context.fields.rerun_steps;
+    if run.earlier_attempts(row) == 0 && failed_attempts == 0 {
+        Reuse::Cache
+    } else if failed_attempts > 0 || rerun_steps.iter().any(|named| is_inside(path, named)) {
+        Reuse::Nothing
+    } else if rerun_steps.is_empty() && !has_preceding_steps {
+        Reuse::OwnResult
+    } else {
+        Reuse::Cache
     }
 }
 

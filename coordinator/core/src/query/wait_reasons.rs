@@ -299,7 +299,7 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
             limit: state.namespaces.quota(&run.namespace).live_runs?,
             active: active
                 .take(RUNS_LISTED_MAX)
-                .map(|it| state.runs.get(it).id.clone())
+                .map(|slot| state.runs.get(slot).id.clone())
                 .collect(),
             ahead: runs.queued.range(..run.number).count(),
         });
@@ -413,61 +413,9 @@ fn add_node_reasons(
         NodeStatus::Waiting => add_upstream_reasons(running, run, row, reasons),
         NodeStatus::Ready => add_ready_reasons(state, run, row, reasons),
         NodeStatus::Leased if run.task_of(row).is_some() => {
-            let Some(lease) = state.leases.live(Fence(node.fence)) else {
-                return;
-            };
-            let has_started = running.contains(Fence(node.fence));
-            let pool = state.scheduler.classes[lease.class as usize].pool.clone();
-            if let Some(pool) = pool.filter(|_| !has_started && state.scheduler.pools.are_external)
-            {
-                return reasons.push(WaitReason::Pool {
-                    pool,
-                    attempt,
-                    occupancy: None,
-                });
-            }
-
-            let worker = state.workers.get(lease.worker);
-            reasons.push(WaitReason::Running {
-                worker: worker.name.clone(),
-                suspended_since: worker.suspended_since(state.leader_epoch),
-                attempt,
-                granted: LogIndex(lease.granted_at),
-                has_started,
-                local_input_bytes: state.local_input_bytes(
-                    run,
-                    row,
-                    (lease.worker, LogIndex(lease.granted_at)),
-                ),
-                is_non_idempotent: state.scheduler.classes[lease.class as usize]
-                    .guarantees
-                    .at_most_once,
-            });
+            reasons.extend(lease_reason((state, running), run, row, attempt));
         }
-        NodeStatus::Leased if run.groups.get(node.link).is_reducing => {
-            let mut frames = run.frames.iter();
-            let reducer = frames.find(|frame| !frame.is_free() && frame.group == node.link);
-            reasons.extend(reducer.map(|frame| WaitReason::Upstream {
-                step: run.path(frame.first_row).into(),
-                status: run.nodes.get(frame.first_row).status,
-            }));
-        }
-        NodeStatus::Leased => {
-            let group = run.groups.get(node.link);
-            let open = group.open;
-            let ended = group.ended;
-            let failed = group.failed;
-            let count = group.frame_count();
-            let noun = run.frame_noun(group);
-            reasons.push(WaitReason::Items {
-                noun,
-                open,
-                ended,
-                failed,
-                count,
-            });
-            reasons.extend(throttle_reason(state, run, node.link));
-        }
+        NodeStatus::Leased => add_composite_reasons(state, run, node.link, reasons),
         status => reasons.push(WaitReason::Ended { status }),
     }
 
@@ -481,6 +429,65 @@ fn add_node_reasons(
             reason: reason.clone(),
         });
     }
+}
+
+/// What a leased task is doing; None if its lease is not live.
+fn lease_reason(
+    (state, running): LeaderView<'_>,
+    run: &RunRow,
+    row: u32,
+    attempt: u32,
+) -> Option<WaitReason> {
+    let fence = Fence(run.nodes.get(row).fence);
+    let lease = state.leases.live(fence)?;
+    let class = &state.scheduler.classes[lease.class as usize];
+    let has_started = running.contains(fence);
+    if let Some(pool) = &class.pool
+        && !has_started
+        && state.scheduler.pools.are_external
+    {
+        return Some(WaitReason::Pool {
+            pool: pool.clone(),
+            attempt,
+            occupancy: None,
+        });
+    }
+
+    let worker = state.workers.get(lease.worker);
+    let granted = LogIndex(lease.granted_at);
+    Some(WaitReason::Running {
+        worker: worker.name.clone(),
+        suspended_since: worker.suspended_since(state.leader_epoch),
+        attempt,
+        granted,
+        has_started,
+        local_input_bytes: state.local_input_bytes(run, row, (lease.worker, granted)),
+        is_non_idempotent: class.guarantees.at_most_once,
+    })
+}
+
+/// Adds what a running composite waits for: its reducer, or its items.
+fn add_composite_reasons(state: &State, run: &RunRow, number: u32, reasons: &mut Vec<WaitReason>) {
+    let group = run.groups.get(number);
+    if group.is_reducing {
+        let mut frames = run.frames.iter();
+        if let Some(reducer) = frames.find(|frame| !frame.is_free() && frame.group == number) {
+            reasons.push(WaitReason::Upstream {
+                step: run.path(reducer.first_row).into(),
+                status: run.nodes.get(reducer.first_row).status,
+            });
+        }
+        return;
+    }
+
+    reasons.push(WaitReason::Items {
+        noun: run.frame_noun(group),
+        open: group.open,
+        ended: group.ended,
+        failed: group.failed,
+        count: group.frame_count(),
+    });
+    reasons.extend(throttle_reason(state, run, number));
 }
 
 /// Adds the steps before this one that have not ended.
@@ -530,78 +537,23 @@ fn add_upstream_reasons(
 
 fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<WaitReason>) {
     let Some(task) = run.task_of(row) else { return };
-    let queue = &run.queues[run.queue_index(row, task)];
-    let class = &state.scheduler.classes[queue.class as usize];
-    if let Some(pool) = class
-        .pool
-        .clone()
-        .filter(|_| !state.scheduler.has_slot(queue.class))
-    {
-        let attempt = run.earlier_attempts(row) + u32::from(run.nodes.get(row).failed_attempts) + 1;
-        let occupancy = Some(state.within(&run.namespace).pool_occupancy(&pool));
-        return reasons.push(WaitReason::Pool {
-            pool,
-            attempt,
-            occupancy,
-        });
+    let number = run.queues[run.queue_index(row, task)].class;
+    if let Some(reason) = withheld_reason(state, run, row, number) {
+        return reasons.push(reason);
     }
 
-    if let Some(until) = state.held_after_restore(queue.class) {
-        return reasons.push(WaitReason::Restored { until });
-    }
-    if let Some(quota) = state.exhausted_quota(queue.class) {
-        return reasons.push(WaitReason::Quota(quota));
-    }
-
-    let need = class.cpu_millis();
-    let workers = state.workers.serving(&run.namespace);
-    let reason_for = |number, worker: &WorkerRow| match (
-        unschedulable_reason(state, worker, queue.class),
-        state.avoided_until(run, row, queue.class, number),
-    ) {
-        (UnschedulableReason::Schedulable, Some(until)) => UnschedulableReason::Avoided { until },
-        (UnschedulableReason::Schedulable, _) if state.unclaimed_slots(class, number) == 0 => {
-            UnschedulableReason::Reserved
-        }
-        (reason, _) => reason,
-    };
-
-    let worker_reasons = workers
-        .map(|(no, worker)| (worker.name.clone(), reason_for(no, worker)))
-        .collect();
-    let placement = class.placement.clone();
-    reasons.push(WaitReason::Unschedulable {
-        cpu_millis: need,
-        placement,
-        workers: worker_reasons,
-    });
-    let others = || {
-        state
-            .scheduler
-            .accounts
-            .keys()
-            .filter(|other| **other != run.namespace)
-    };
-
-    let mut usable = state
-        .workers
-        .rows
-        .iter()
-        .filter(|worker| state.is_usable(worker, class));
-    if usable.any(|worker| others().any(|other| worker.namespaces.contains(other))) {
-        let weight = state.namespaces.weight(&run.namespace);
+    let class = &state.scheduler.classes[number as usize];
+    reasons.push(workers_reason(state, run, row, number));
+    if shares_workers(state, &run.namespace, class) {
         reasons.push(WaitReason::FairShare {
             namespace: run.namespace.clone(),
-            weight,
+            weight: state.namespaces.weight(&run.namespace),
         });
     }
 
-    let ahead = std::iter::successors(Some(run.nodes.get(row).back_link), |previous| {
-        (*previous != NONE).then(|| run.nodes.get(*previous).back_link)
-    });
-    let ahead = ahead.take_while(|previous| *previous != NONE).count() as u32;
-    if ahead > 0 {
-        reasons.push(WaitReason::BehindSteps { ready: ahead });
+    let ready = steps_ahead(run, row);
+    if ready > 0 {
+        reasons.push(WaitReason::BehindSteps { ready });
     }
 
     let runs = class
@@ -612,6 +564,71 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
     if runs > 0 {
         reasons.push(WaitReason::BehindRuns { runs });
     }
+}
+
+/// Why a ready step of this class is not leased, however idle the workers are.
+fn withheld_reason(state: &State, run: &RunRow, row: u32, class: u32) -> Option<WaitReason> {
+    if let Some(pool) = &state.scheduler.classes[class as usize].pool
+        && !state.scheduler.has_slot(class)
+    {
+        let attempt = run.earlier_attempts(row) + u32::from(run.nodes.get(row).failed_attempts) + 1;
+        return Some(WaitReason::Pool {
+            pool: pool.clone(),
+            attempt,
+            occupancy: Some(state.within(&run.namespace).pool_occupancy(pool)),
+        });
+    }
+
+    if let Some(until) = state.held_after_restore(class) {
+        return Some(WaitReason::Restored { until });
+    }
+    state.exhausted_quota(class).map(WaitReason::Quota)
+}
+
+/// Why each worker does not take a ready step of the class with this number.
+fn workers_reason(state: &State, run: &RunRow, row: u32, number: u32) -> WaitReason {
+    let class = &state.scheduler.classes[number as usize];
+    let mut workers = Vec::new();
+    for (no, worker) in state.workers.serving(&run.namespace) {
+        let reason = unschedulable_reason(state, worker, number);
+        let reason = match (reason, state.avoided_until(run, row, number, no)) {
+            (UnschedulableReason::Schedulable, Some(until)) => {
+                UnschedulableReason::Avoided { until }
+            }
+            (UnschedulableReason::Schedulable, _) if state.unclaimed_slots(class, no) == 0 => {
+                UnschedulableReason::Reserved
+            }
+            (reason, _) => reason,
+        };
+        workers.push((worker.name.clone(), reason));
+    }
+
+    WaitReason::Unschedulable {
+        cpu_millis: class.cpu_millis(),
+        placement: class.placement.clone(),
+        workers,
+    }
+}
+
+/// Whether another namespace with an account may use a worker that the class can use.
+fn shares_workers(state: &State, namespace: &Namespace, class: &SchedulingClass) -> bool {
+    let serves_other = |worker: &WorkerRow| {
+        let mut namespaces = state.scheduler.accounts.keys();
+        namespaces.any(|other| other != namespace && worker.namespaces.contains(other))
+    };
+    let mut workers = state.workers.rows.iter();
+    workers.any(|worker| state.is_usable(worker, class) && serves_other(worker))
+}
+
+/// The number of steps before this one in its ready queue.
+fn steps_ahead(run: &RunRow, row: u32) -> u32 {
+    let mut count = 0;
+    let mut previous = run.nodes.get(row).back_link;
+    while previous != NONE {
+        count += 1;
+        previous = run.nodes.get(previous).back_link;
+    }
+    count
 }
 
 pub(super) fn unschedulable_reason(
@@ -633,9 +650,8 @@ pub(super) fn unschedulable_reason(
         UnschedulableReason::Unhealthy {
             reason: state.redact_fault(&worker.namespaces, reason).into(),
         }
-    } else if let Some(end) = worker
-        .terminates_at()
-        .filter(|_| !class.fits_lifetime(worker, now))
+    } else if let Some(end) = worker.terminates_at()
+        && !class.fits_lifetime(worker, now)
     {
         UnschedulableReason::Terminating {
             remaining: Span(end.0.saturating_sub(now.0)),

@@ -50,7 +50,7 @@ impl RunRow {
         let find = |name: &str| scope::find(self, row, name);
         wait.arguments()
             .iter()
-            .map(|it| Ok((it.name().into(), it.resolve(&find)?)))
+            .map(|argument| Ok((argument.name().into(), argument.resolve(&find)?)))
             .collect()
     }
 
@@ -98,9 +98,11 @@ impl RunRow {
             },
             None => {
                 let node = self.nodes.get(row);
-                let next = active
-                    .next_poll
-                    .filter(|_| node.flags.has(NodeFlags::BACKOFF))?;
+                if !node.flags.has(NodeFlags::BACKOFF) {
+                    return None;
+                }
+
+                let next = active.next_poll?;
                 let last = (node.last_trial != NONE).then(|| self.trials.get(node.last_trial));
                 let exit = last
                     .and_then(|trial| trial.reason)

@@ -75,7 +75,7 @@ impl State {
         let is_shared = self
             .namespaces
             .names()
-            .filter(|it| served.contains(it))
+            .filter(|namespace| served.contains(namespace))
             .count()
             > 1;
         if is_shared {

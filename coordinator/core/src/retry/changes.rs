@@ -151,8 +151,11 @@ impl GraphChanges {
     ) -> Option<(String, Vec<PlanReason>)> {
         // A dependency is a sibling of the step, or of the enclosing step whose reasons these are.
         let path = wildcard_path(path);
-        let holder = self_and_ancestors(&path)
-            .find(|it| self.reasons.get(*it).is_some_and(|own| own == reasons))?;
+        let holder = self_and_ancestors(&path).find(|candidate| {
+            self.reasons
+                .get(*candidate)
+                .is_some_and(|own| own == reasons)
+        })?;
         let section = holder.rfind('.').map_or("", |dot| &holder[..=dot]);
         let upstream = |reasons: &[PlanReason]| {
             reasons.iter().find_map(|reason| match reason {
@@ -161,7 +164,8 @@ impl GraphChanges {
             })
         };
 
-        let chain = std::iter::successors(upstream(reasons), |it| upstream(&self.reasons_for(it)));
+        let chain =
+            std::iter::successors(upstream(reasons), |step| upstream(&self.reasons_for(step)));
         let mut causes = chain.take(self.reasons.len()).map(|step| {
             let reasons = self.own_reasons(&step);
             (step, reasons)
@@ -272,32 +276,19 @@ impl Comparison<'_> {
         {
             let name = section.name(node);
             let path = format!("{prefix}{name}");
-            let enclosing = self.deciding.len();
             let deciding = self.deciding_at(number, node);
-            reevaluated.extend((!deciding.is_empty()).then_some(node));
-            self.deciding.extend(deciding);
-            let mut step_reasons = match earlier_steps.get(name) {
-                Some(previous) => self.compare_nodes(&path, [previous.kind, section.kind(node)]),
-                None => {
-                    self.compare_nodes(&path, [NodeKind::Stub, section.kind(node)]);
-                    vec![PlanReason::NewStep]
-                }
-            };
-
-            self.deciding.truncate(enclosing);
-            if let (Some(previous), Some(current)) = (earlier_steps.get(name), current.get(name)) {
-                step_reasons.extend(
-                    (previous.needs != current.needs)
-                        .then_some(PlanReason::DefinitionChanged("dependencies")),
-                );
-                step_reasons.extend(
-                    (previous.condition != current.condition)
-                        .then_some(PlanReason::DefinitionChanged("condition")),
-                );
+            if !deciding.is_empty() {
+                reevaluated.insert(node);
             }
 
-            let reordered = reordered.get(name);
-            step_reasons.extend(reordered.map(|value| PlanReason::WritersReordered(value.clone())));
+            let previous = earlier_steps.get(name);
+            let mut step_reasons = self.compare_step(&path, previous, section.kind(node), deciding);
+            if let (Some(previous), Some(current)) = (previous, current.get(name)) {
+                step_reasons.extend(changed_position(previous, current));
+            }
+            if let Some(value) = reordered.get(name) {
+                step_reasons.push(PlanReason::WritersReordered(value.clone()));
+            }
             reasons.insert(node, step_reasons);
         }
 
@@ -331,12 +322,34 @@ impl Comparison<'_> {
         differs
     }
 
+    /// Compares a step with the earlier one of its name. The `deciding` parameters also apply to
+    /// the steps that it holds.
+    fn compare_step(
+        &mut self,
+        path: &str,
+        previous: Option<&StepInfo<'_>>,
+        kind: NodeKind,
+        deciding: Vec<Arc<str>>,
+    ) -> Vec<PlanReason> {
+        let enclosing = self.deciding.len();
+        self.deciding.extend(deciding);
+        let reasons = match previous {
+            Some(previous) => self.compare_nodes(path, [previous.kind, kind]),
+            None => {
+                self.compare_nodes(path, [NodeKind::Stub, kind]);
+                vec![PlanReason::NewStep]
+            }
+        };
+        self.deciding.truncate(enclosing);
+        reasons
+    }
+
     /// The changed parameters that the condition of a node, or its composite, may read.
     fn deciding_at(&self, section: SectionNo, node: NodeNo) -> Vec<Arc<str>> {
         let graph = self.graphs[1];
         let when = graph
             .condition(section, node)
-            .and_then(|it| it.when.as_deref())
+            .and_then(|condition| condition.when.as_deref())
             .unwrap_or("");
         let referenced = match graph.section(section).kind(node) {
             NodeKind::Composite(composite) => graph.composite(composite).referenced_names(),
@@ -453,8 +466,9 @@ impl Comparison<'_> {
         };
 
         // An approval was granted for all of the earlier values.
-        let is_used =
-            |name: &str| wait.is_approval() || wait.referenced_names().any(|it| it == name);
+        let is_used = |name: &str| {
+            wait.is_approval() || wait.referenced_names().any(|referenced| referenced == name)
+        };
         let list = self.changes.enclosing_list(path).map(|(name, _)| name);
         let parameters = self.external.parameters.iter();
         let parameters = parameters.filter(|name| Some(*name) != list && is_used(name));
@@ -467,44 +481,17 @@ impl Comparison<'_> {
     }
 
     fn compare_tasks(&self, path: &str, earlier: &Task, task: &Task) -> Vec<PlanReason> {
-        let [previous, current] = [&earlier.environment, &task.environment];
-        let fields = [
-            (
-                as_written(&earlier.function) != as_written(&task.function),
-                "command",
-            ),
-            (earlier.arguments != task.arguments, "`with`"),
-            (previous.container != current.container, "image"),
-            (previous.python != current.python, "Python environment"),
-            (previous.working_dir != current.working_dir, "directory"),
-            (earlier.catalog != task.catalog, "declared artifacts"),
-            (earlier.returns != task.returns, "declared outputs"),
-            (
-                earlier.secrets.declared() != task.secrets.declared(),
-                "secrets",
-            ),
-        ];
-        let mut differences: Vec<PlanReason> = fields
-            .iter()
-            .filter(|(differs, _)| *differs)
-            .map(|(_, name)| PlanReason::DefinitionChanged(name))
-            .collect();
-        let names: BTreeSet<&String> = previous
-            .env
-            .iter()
-            .chain(&current.env)
-            .map(|(name, _)| name)
-            .collect();
-        let value = |env: &[(String, String)], name: &str| {
-            env.iter()
-                .find(|(key, _)| key == name)
-                .map(|(_, value)| value.clone())
-        };
+        let mut differences = changed_fields(earlier, task);
+        differences.extend(changed_variables(earlier, task));
+        differences.extend(self.changed_parameters(path, task));
+        if let Some(inputs) = self.external.changed_inputs.get(path) {
+            differences.extend_from_slice(inputs);
+        }
+        differences
+    }
 
-        let variables = names
-            .into_iter()
-            .filter(|name| value(&previous.env, name) != value(&current.env, name));
-        differences.extend(variables.cloned().map(PlanReason::VariableChanged));
+    /// The changed parameters on which the result of a task depends.
+    fn changed_parameters(&self, path: &str, task: &Task) -> Vec<PlanReason> {
         let list = self.changes.enclosing_list(path).map(|(name, _)| name);
         let affects_task = |name: &&Arc<str>| {
             if task
@@ -525,17 +512,13 @@ impl Comparison<'_> {
             }
         };
 
-        let parameters = self.external.parameters.iter().filter(affects_task);
-        differences.extend(parameters.cloned().map(PlanReason::ParameterChanged));
-        differences.extend(
-            self.external
-                .changed_inputs
-                .get(path)
-                .into_iter()
-                .flatten()
-                .cloned(),
-        );
-        differences
+        self.external
+            .parameters
+            .iter()
+            .filter(affects_task)
+            .cloned()
+            .map(PlanReason::ParameterChanged)
+            .collect()
     }
 
     /// The edited list of a map of the pipeline itself. None if conditions or composites in its
@@ -666,6 +649,54 @@ fn as_written(function: &Function) -> Function {
     function
 }
 
+fn changed_fields(earlier: &Task, task: &Task) -> Vec<PlanReason> {
+    let previous = &earlier.environment;
+    let current = &task.environment;
+    let fields = [
+        (
+            as_written(&earlier.function) != as_written(&task.function),
+            "command",
+        ),
+        (earlier.arguments != task.arguments, "`with`"),
+        (previous.container != current.container, "image"),
+        (previous.python != current.python, "Python environment"),
+        (previous.working_dir != current.working_dir, "directory"),
+        (earlier.catalog != task.catalog, "declared artifacts"),
+        (earlier.returns != task.returns, "declared outputs"),
+        (
+            earlier.secrets.declared() != task.secrets.declared(),
+            "secrets",
+        ),
+    ];
+    fields
+        .into_iter()
+        .filter(|(differs, _)| *differs)
+        .map(|(_, name)| PlanReason::DefinitionChanged(name))
+        .collect()
+}
+
+fn changed_variables(earlier: &Task, task: &Task) -> Vec<PlanReason> {
+    let previous = &earlier.environment.env;
+    let current = &task.environment.env;
+    let value = |env: &[(String, String)], name: &str| {
+        env.iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.clone())
+    };
+
+    let names: BTreeSet<&String> = previous
+        .iter()
+        .chain(current)
+        .map(|(name, _)| name)
+        .collect();
+    names
+        .into_iter()
+        .filter(|name| value(previous, name) != value(current, name))
+        .cloned()
+        .map(PlanReason::VariableChanged)
+        .collect()
+}
+
 /// A composite's mode without its section numbers and the settings that do not affect its frames.
 fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
     let none = SectionNo(0);
@@ -713,6 +744,18 @@ struct StepInfo<'a> {
     /// The edges that lead to it, in order.
     needs: Vec<(EdgeKind, &'a str)>,
     condition: Option<(Condition, Vec<&'a str>)>,
+}
+
+/// The differences in what a step comes after, and in whether it runs.
+fn changed_position<'a>(previous: &StepInfo<'a>, current: &StepInfo<'a>) -> Vec<PlanReason> {
+    let mut reasons = Vec::new();
+    if previous.needs != current.needs {
+        reasons.push(PlanReason::DefinitionChanged("dependencies"));
+    }
+    if previous.condition != current.condition {
+        reasons.push(PlanReason::DefinitionChanged("condition"));
+    }
+    reasons
 }
 
 /// The steps of a section by name.

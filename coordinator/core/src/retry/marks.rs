@@ -74,10 +74,11 @@ impl MarkedSteps {
             let task = task_to_mark(graph, path, request)?;
             let mut outputs = vec![mark.to_output()];
             for (name, text) in &request.outputs {
-                let declared = task.returns.iter().find(|it| it.name == *name);
+                let declared = task.returns.iter().find(|declared| declared.name == *name);
                 let is_valid = parameter::is_name(name) && !parameter::is_hidden(name);
-                if declared.is_some() || task.returns.is_empty() && is_valid {
-                    let kind = declared.map_or(ParameterKind::Any, |it| it.declared_type);
+                if declared.is_some() || (task.returns.is_empty() && is_valid) {
+                    let kind =
+                        declared.map_or(ParameterKind::Any, |declared| declared.declared_type);
                     outputs.push((
                         OutputKind::Parameter.key(name),
                         parse(name, text, kind, &kinds)?,
@@ -138,9 +139,9 @@ fn task_to_mark<'g>(
         });
     };
 
-    let declared = task.returns.iter().map(|it| &it.name);
+    let declared = task.returns.iter().map(|output| &output.name);
     let names: Vec<_> = declared
-        .filter(|it| !request.outputs.contains_key(*it))
+        .filter(|name| !request.outputs.contains_key(*name))
         .cloned()
         .collect();
     if names.is_empty() {

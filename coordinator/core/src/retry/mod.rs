@@ -207,23 +207,7 @@ impl<'a> RetryPlanner<'a> {
         if let Some(path) = self.outcomes.unmatched() {
             return Err(RetryError::NoSuchStep { path });
         }
-        let is_removed = |path: &&String| {
-            // The path of an item ends with its key.
-            let step = changes::enclosing(path)
-                .last()
-                .filter(|_| path.split('.').count().is_multiple_of(2));
-            self.changes
-                .as_ref()
-                .is_some_and(|changes| !changes.has_step(step.unwrap_or(path)))
-        };
-
-        if let Some(path) = self
-            .selection
-            .named()
-            .into_iter()
-            .flatten()
-            .find(is_removed)
-        {
+        if let Some(path) = self.removed_step() {
             return Err(RetryError::NoSuchStep { path: path.clone() });
         }
 
@@ -264,20 +248,34 @@ impl<'a> RetryPlanner<'a> {
         }
 
         let outdated = rerun.first_outdated(self.graph, &self.outcomes);
-        let source = self.source;
-        let selection = self.selection;
-        let marks = self.marks;
         Ok(RetryPlan {
             rerun,
-            source,
-            selection,
-            marks,
+            source: self.source,
+            selection: self.selection,
+            marks: self.marks,
             is_empty,
             non_idempotent: self.outcomes.non_idempotent,
             outdated,
             ..RetryPlan::default()
         })
     }
+
+    /// The first selected path whose step the changed graph no longer has.
+    fn removed_step(&self) -> Option<&String> {
+        let changes = self.changes.as_ref()?;
+        let named = self.selection.named()?;
+        named.iter().find(|path| !changes.has_step(step_of(path)))
+    }
+}
+
+/// The path of a step, or for the path of an item, that of its composite.
+fn step_of(path: &str) -> &str {
+    // The path of an item ends with its key.
+    let is_item = path.split('.').count().is_multiple_of(2);
+    if !is_item {
+        return path;
+    }
+    changes::enclosing(path).last().unwrap_or(path)
 }
 
 /// Whether a step runs because of how other steps ended: a failure handler or a finalizer.
@@ -290,12 +288,12 @@ fn is_handler(graph: &Graph, path: &str) -> bool {
         section
             .edges(node)
             .iter()
-            .any(|it| it == (EdgeKind::OnFailure, step.node))
+            .any(|edge| edge == (EdgeKind::OnFailure, step.node))
     };
 
     graph
         .condition(step.section, step.node)
-        .is_some_and(|it| it.finalizer.is_some())
+        .is_some_and(|condition| condition.finalizer.is_some())
         || section.nodes().any(leads_here)
 }
 

@@ -65,15 +65,15 @@ impl RerunSearch<'_> {
         let graph = self.graph;
         let outcomes = self.outcomes;
         let section = graph.section(number);
-        let path = |node: NodeNo| graph.path(number, node, indices);
         let led_to_fail = self.led_to_fail(number, indices);
+
         let mut sources = Vec::new();
         let mut rerun_nodes = BTreeSet::new();
         for node in section
             .nodes()
             .filter(|node| !section.kind(*node).is_terminal())
         {
-            let path = path(node);
+            let path = graph.path(number, node, indices);
             let is_unhandled = || !section.has_on_failure(node) || led_to_fail.contains(&node);
             let is_cause = match outcomes.get(&path) {
                 StepOutcome::Cancelled => true,
@@ -92,7 +92,7 @@ impl RerunSearch<'_> {
                 .changes
                 .is_some_and(|changes| changes.is_changed(&path));
             let is_selected = self.selected.contains(&*path)
-                || is_changed && !outcomes.is_executed_non_idempotent(&path);
+                || (is_changed && !outcomes.is_executed_non_idempotent(&path));
             let is_source = match section.kind(node) {
                 NodeKind::Composite(composite) if !is_selected => {
                     self.search_composite(composite, &path, indices, is_cause, causes)
@@ -111,20 +111,39 @@ impl RerunSearch<'_> {
         }
 
         let has_sources = !sources.is_empty();
-        // Finalizers come after everything that runs again.
-        let finalizers = graph.conditions.iter().filter(|condition| {
-            has_sources && condition.section == number && condition.ends_section
-        });
+        self.add_with_downstream(number, indices, rerun_nodes, sources);
+        has_sources
+    }
+
+    /// Records that these nodes of a frame run again, and so does all that follows the `sources`.
+    fn add_with_downstream(
+        &mut self,
+        number: SectionNo,
+        indices: &[u32],
+        mut rerun_nodes: BTreeSet<NodeNo>,
+        mut sources: Vec<NodeNo>,
+    ) {
+        let graph = self.graph;
+        let section = graph.section(number);
+        let path = |node: NodeNo| graph.path(number, node, indices);
+
         let mut reached = rerun_nodes.clone();
-        let finalizers = finalizers.map(|condition| condition.node);
-        sources.extend(finalizers.filter(|node| reached.insert(*node)));
+        if !sources.is_empty() {
+            // Finalizers come after everything that runs again.
+            for condition in &graph.conditions {
+                let is_finalizer = condition.section == number && condition.ends_section;
+                if is_finalizer && reached.insert(condition.node) {
+                    sources.push(condition.node);
+                }
+            }
+        }
         while let Some(node) = sources.pop() {
             let targets = section.edges(node).targets.iter();
             sources.extend(targets.copied().filter(|target| reached.insert(*target)));
         }
 
         for node in reached {
-            if !outcomes.is_executed_non_idempotent(&path(node)) {
+            if !self.outcomes.is_executed_non_idempotent(&path(node)) {
                 rerun_nodes.insert(node);
             } else if !rerun_nodes.contains(&node) {
                 self.rerun.protected.insert(path(node).into());
@@ -136,7 +155,6 @@ impl RerunSearch<'_> {
         self.rerun
             .paths
             .extend(rerun_nodes.into_iter().map(|node| path(node).into()));
-        has_sources
     }
 
     /// Looks into the frames of a composite; true if it runs again, if only in part.
@@ -193,7 +211,7 @@ impl RerunSearch<'_> {
             }
         }
 
-        if let Some(reducer) = composite.reducer().filter(|_| is_source) {
+        if is_source && let Some(reducer) = composite.reducer() {
             self.rerun
                 .paths
                 .insert(format!("{path}.{}", composite.frame_key(0, reducer)).into());

@@ -26,6 +26,16 @@ use crate::state::run::{AgendaItem, RunRow};
 /// A copy of such an item takes less than the entry that refers to it.
 const SHORT_ITEM_BYTES_MAX: usize = 32;
 
+/// The frame that a composite opens next.
+struct NextFrame {
+    item: u32,
+    /// Where the item starts and ends in the text of the list.
+    start: u32,
+    end: u32,
+    /// The cursor of the composite once the frame is open.
+    cursor: u32,
+}
+
 impl RunTurn<'_> {
     pub(super) fn start_group(&mut self, row: u32, composite: CompositeNo) {
         let graph = self.run.graph.clone();
@@ -100,29 +110,12 @@ impl RunTurn<'_> {
             return self.run.agenda.push(AgendaItem::OpenFrames { group });
         }
 
-        let max_open_frames = self.max_open_frames(group);
-        let row = self.run.groups.get(group);
-        let is_map = self.run.composite(row).is_map();
-        let list = row.items.raw_json();
-        let next_item = match row.retried.first() {
-            _ if row.open >= max_open_frames => None,
-            Some(item) if is_map => row
-                .item_span(*item)
-                .map(|(start, end)| (*item, start, end, row.cursor)),
-            Some(item) => Some((*item, 0, list.len() as u32, row.cursor)),
-            None if row.next >= row.count || row.is_truncated() => None,
-            None if row.is_reducing => Some((row.next, 0, 0, 0)),
-            None if is_map => json_list::next(list, row.cursor)
-                .map(|(start, end, next_cursor)| (row.next, start, end, next_cursor)),
-            None => Some((row.next, 0, list.len() as u32, 0)),
-        };
-
-        let next_item = match next_item {
-            Some(item) if self.reserve_frame(group) => Some(item),
+        let next = match self.next_frame(group) {
+            Some(next) if self.reserve_frame(group) => Some(next),
             _ => None,
         };
         let row = self.run.groups.get_mut(group);
-        let Some((item, start, end, next_cursor)) = next_item else {
+        let Some(next) = next else {
             row.is_opening = false;
             if row.all_ended() && row.phase == Phase::Running {
                 self.run.agenda.push(AgendaItem::GroupEnded { group });
@@ -130,6 +123,7 @@ impl RunTurn<'_> {
             return;
         };
 
+        let item = next.item;
         if item == row.next {
             row.next += 1;
         } else {
@@ -137,7 +131,7 @@ impl RunTurn<'_> {
         }
 
         row.open += 1;
-        row.cursor = next_cursor;
+        row.cursor = next.cursor;
         let is_halted = row.is_halted;
         let node = row.node;
         let indices: Arc<[u32]> = row
@@ -148,7 +142,7 @@ impl RunTurn<'_> {
             .collect();
         let body = self.run.body(self.run.groups.get(group), item);
         self.run.agenda.push(AgendaItem::OpenFrames { group });
-        let frame = self.open_frame(body, group, (item, start, end), indices);
+        let frame = self.open_frame(body, group, (item, next.start, next.end), indices);
         self.bind_item(frame);
         if is_halted {
             self.run
@@ -165,6 +159,48 @@ impl RunTurn<'_> {
                 .flags
                 .set(FrameFlags::IN_FINALIZER);
         }
+    }
+
+    /// Retried frames come first. None if no frame is left, or too many are open.
+    fn next_frame(&self, group: u32) -> Option<NextFrame> {
+        let max_open_frames = self.max_open_frames(group);
+        let row = self.run.groups.get(group);
+        if row.open >= max_open_frames {
+            return None;
+        }
+
+        let is_map = self.run.composite(row).is_map();
+        let list = row.items.raw_json();
+        if let Some(&item) = row.retried.first() {
+            let (start, end) = if is_map {
+                row.item_span(item)?
+            } else {
+                (0, list.len() as u32)
+            };
+            return Some(NextFrame {
+                item,
+                start,
+                end,
+                cursor: row.cursor,
+            });
+        }
+
+        if row.next >= row.count || row.is_truncated() {
+            return None;
+        }
+        let (start, end, cursor) = if row.is_reducing {
+            (0, 0, 0)
+        } else if is_map {
+            json_list::next(list, row.cursor)?
+        } else {
+            (0, list.len() as u32, 0)
+        };
+        Some(NextFrame {
+            item: row.next,
+            start,
+            end,
+            cursor,
+        })
     }
 
     /// Charges for the item of a new frame, which labels its record, and which its attempts may keep.
@@ -418,7 +454,7 @@ impl RunRow {
         let is_allowed = self
             .composite(group)
             .allowance()
-            .is_some_and(|it| it.allows(failing));
+            .is_some_and(|allowance| allowance.allows(failing));
         let tolerated = if is_allowed { failing as u32 } else { 0 };
         match (group.cancelled, group.failed - tolerated) {
             (0, 0) if tolerated > 0 => (NodeStatus::Succeeded, EndReason::FailuresAllowed),
@@ -654,8 +690,10 @@ impl RunRow {
         if composite.is_dynamic() {
             return group.body;
         }
-        let reducer = composite.reducer().filter(|_| group.is_reducer(frame));
-        reducer.unwrap_or_else(|| composite.body(frame))
+        match composite.reducer() {
+            Some(reducer) if group.is_reducer(frame) => reducer,
+            _ => composite.body(frame),
+        }
     }
 
     /// The value from which the section of the composite at `row` is compiled.

@@ -104,10 +104,10 @@ impl RunTurn<'_> {
             }
             NodeDecision::Error(error) => {
                 self.record_reason(row, error);
-                let reason = match self.run.composite_at(row).filter(|_| is_content) {
-                    Some(composite) if composite.is_map() => EndReason::ItemsError,
-                    Some(_) => EndReason::SectionError,
-                    None => EndReason::ConditionError,
+                let reason = match self.run.composite_at(row) {
+                    Some(composite) if is_content && composite.is_map() => EndReason::ItemsError,
+                    Some(_) if is_content => EndReason::SectionError,
+                    _ => EndReason::ConditionError,
                 };
                 self.end_node(row, NodeStatus::Failed, reason, NONE);
             }

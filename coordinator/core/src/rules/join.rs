@@ -113,8 +113,11 @@ impl RunTurn<'_> {
             (row.first_row, graph.graph.section(row.section))
         };
         for no in section.nodes().filter(|no| !rows.contains(&(first + no.0))) {
-            let has_ended = self.run.nodes.get(first + no.0).status.has_ended();
-            let edges = section.edges(no).iter().filter(|_| has_ended);
+            if !self.run.nodes.get(first + no.0).status.has_ended() {
+                continue;
+            }
+
+            let edges = section.edges(no).iter();
             for (kind, target) in edges.filter(|(_, target)| rows.contains(&(first + target.0))) {
                 let source = self.ended_node(first + no.0);
                 self.extend_view(first + target.0, &source.view);

@@ -1,5 +1,6 @@
 //! Merging the results of a composite's frames: a map builds lists; otherwise the later frame wins.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::artifact;
@@ -25,56 +26,33 @@ impl RunTurn<'_> {
         if self.run.is_abandoned {
             return self.end_group(group, NodeStatus::Cancelled, EndReason::RunStopped);
         }
+        let makes_lists = self.run.makes_lists(self.run.groups.get(group));
+        if !self.merge_frames(group, makes_lists, unit_limit) {
+            self.run.agenda.push(AgendaItem::Merge { group });
+            return;
+        }
+
         let graph = self.run.graph.clone();
         let row = self.run.groups.get(group);
-        let makes_lists = self.run.makes_lists(row);
-        let declared = if makes_lists {
-            self.declared_lists(row.composite)
-        } else {
-            Vec::new()
-        };
-
-        let count = row.count;
-        let mut merged = 0;
-        while self.run.groups.get(group).merge.next < count {
-            merged += 1;
-            if merged % self.ruleset.merged_per_unit == 0 {
-                self.units += 1;
-            }
-            if self.units >= unit_limit || self.must_yield() {
-                self.run.agenda.push(AgendaItem::Merge { group });
-                return;
-            }
-            let bytes = self.run.groups.get_mut(group).merge_next(makes_lists);
-            self.charge(bytes);
-        }
-
-        let row = self.run.groups.get_mut(group);
         let node = row.node;
-        let composite = row.composite;
-        let mut names = std::mem::take(&mut row.merge.names);
-        self.charge(footprint::ENTRY * declared.len() as u64);
-        for name in declared {
-            let merged = names.entry(name).or_insert_with(MergedValue::empty_list);
-            // The value has the same type regardless of which items ran.
-            merged.is_list = true;
-        }
+        let composite = graph.graph.composite(row.composite);
+        let mut names = self.take_merged_values(group, makes_lists);
 
-        let failures_as = graph.graph.composite(composite).allowance();
+        let failures_as = composite.allowance();
         let failures_as = failures_as.map(|allowance| Arc::from(allowance.failures_as.as_str()));
         if let Some(name) = &failures_as {
             names.remove::<Arc<str>>(name);
         }
 
-        let is_reduced = makes_lists && graph.graph.composite(composite).reducer().is_some();
+        let is_reduced = makes_lists && composite.reducer().is_some();
         let (section, no) = self.run.locate(node);
         let rank = self.run.rank(section, no);
-        let mut outputs = names
-            .into_iter()
-            .fold(ValueView::default(), |view, (name, merged)| {
-                let (source, value) = merged.finish(makes_lists, is_reduced);
-                view.with(&name, rank_of(rank, source), value)
-            });
+        let mut outputs = ValueView::default();
+        for (name, merged) in names {
+            let (source, value) = merged.finish(makes_lists, is_reduced);
+            outputs = outputs.with(&name, rank_of(rank, source), value);
+        }
+
         if is_reduced {
             let inputs = reducer_inputs(&graph.graph, &outputs);
             if !list_names(&inputs).is_empty() {
@@ -96,6 +74,46 @@ impl RunTurn<'_> {
         let (status, reason) = self.run.final_status(self.run.groups.get(group));
         self.publish_outputs(node, outputs);
         self.end_group(group, status, reason);
+    }
+
+    /// Merges the results of the remaining frames; false if the turn ends before the last one.
+    fn merge_frames(&mut self, group: u32, makes_lists: bool, unit_limit: u32) -> bool {
+        let count = self.run.groups.get(group).count;
+        let mut merged = 0;
+        while self.run.groups.get(group).merge.next < count {
+            merged += 1;
+            if merged % self.ruleset.merged_per_unit == 0 {
+                self.units += 1;
+            }
+            if self.units >= unit_limit || self.must_yield() {
+                return false;
+            }
+            let bytes = self.run.groups.get_mut(group).merge_next(makes_lists);
+            self.charge(bytes);
+        }
+        true
+    }
+
+    /// Takes what the frames have written, with a list for each name that a map declares.
+    fn take_merged_values(
+        &mut self,
+        group: u32,
+        makes_lists: bool,
+    ) -> BTreeMap<Arc<str>, MergedValue> {
+        let declared = if makes_lists {
+            self.declared_lists(self.run.groups.get(group).composite)
+        } else {
+            Vec::new()
+        };
+
+        let mut names = std::mem::take(&mut self.run.groups.get_mut(group).merge.names);
+        self.charge(footprint::ENTRY * declared.len() as u64);
+        for name in declared {
+            let merged = names.entry(name).or_insert_with(MergedValue::empty_list);
+            // The value has the same type regardless of which items ran.
+            merged.is_list = true;
+        }
+        names
     }
 
     /// The names that become lists even if no item of the map writes them.

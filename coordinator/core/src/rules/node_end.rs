@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Fence, WorkerNo};
-use dagmar_common::lease::{Outcome, OutputSource, OutputValue, TrialStatus};
+use dagmar_common::lease::{ExitReason, Outcome, OutputSource, OutputValue, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{AttemptStatus, NodeStatus};
 use dagmar_common::scope::{Rank, ValueView};
@@ -92,21 +92,13 @@ impl RunTurn<'_> {
 
         let number = self.run.nodes.get(row).failed_attempts + 1;
         let view = self.charged_attempt_view(row);
-        let status = match outcome.status {
-            TrialStatus::Succeeded => AttemptStatus::Succeeded,
-            TrialStatus::Failed(_) => AttemptStatus::Failed,
-            TrialStatus::Cancelled => AttemptStatus::Cancelled,
+        let memory_increase = match memory_increase {
+            Some(increase) if self.may_retry(row) => Some(increase),
+            _ => None,
         };
 
-        let reason = match outcome.status {
-            TrialStatus::Failed(reason) => Some(reason),
-            TrialStatus::Succeeded | TrialStatus::Cancelled => None,
-        };
-        let memory_increase = memory_increase.filter(|_| self.may_retry(row));
         let ending = outcome.status;
         let outputs = &outcome.outputs;
-        let started_at = outcome.started_at;
-        let duration = outcome.duration;
         let is_unanswered = self.is_unanswered_poll(row, ending);
         if ending == TrialStatus::Succeeded && !outputs.is_empty() {
             let output_view = self.output_view(row, outputs);
@@ -119,36 +111,23 @@ impl RunTurn<'_> {
             }
         }
 
-        let usage = outcome.usage.map(Box::new);
-        let is_empty = outputs.is_empty() && outcome.log.is_none() && outcome.last_lines.is_empty();
-        let details = (!is_empty).then(|| {
-            let Outcome {
-                outputs,
-                log,
-                last_lines,
-                ..
-            } = outcome;
-            self.share_details(TrialDetails {
-                outputs,
-                log,
-                last_lines,
-            })
-        });
+        let (status, reason) = attempt_status(ending);
         let trial = TrialRow {
             previous: NONE,
             worker,
             number,
             status,
             reason,
-            started_at,
-            duration,
+            started_at: outcome.started_at,
+            duration: outcome.duration,
             granted_at: lease.granted_at,
             recorded_at: self.entry.index.0,
             view,
-            details,
-            usage,
+            usage: outcome.usage.map(Box::new),
+            details: self.trial_details(outcome),
         };
         self.add_trial(row, trial);
+
         match ending {
             _ if is_unanswered => self.poll_again(row),
             TrialStatus::Succeeded => {
@@ -162,6 +141,17 @@ impl RunTurn<'_> {
                 None => self.on_attempt_failed(row, reason, worker),
             },
         }
+    }
+
+    fn trial_details(&self, outcome: Outcome) -> Option<Arc<TrialDetails>> {
+        if outcome.outputs.is_empty() && outcome.log.is_none() && outcome.last_lines.is_empty() {
+            return None;
+        }
+        Some(self.share_details(TrialDetails {
+            outputs: outcome.outputs,
+            log: outcome.log,
+            last_lines: outcome.last_lines,
+        }))
     }
 
     /// The items of a large map often have no details but the name of their environment, so equal
@@ -304,5 +294,13 @@ pub(crate) fn output_source_of(rank: Rank) -> OutputSource {
         OutputSource::File
     } else {
         OutputSource::Variable
+    }
+}
+
+fn attempt_status(status: TrialStatus) -> (AttemptStatus, Option<ExitReason>) {
+    match status {
+        TrialStatus::Succeeded => (AttemptStatus::Succeeded, None),
+        TrialStatus::Failed(reason) => (AttemptStatus::Failed, Some(reason)),
+        TrialStatus::Cancelled => (AttemptStatus::Cancelled, None),
     }
 }

@@ -10,6 +10,7 @@ use dagmar_common::ids::SectionNo;
 use dagmar_common::record::{NodeCounts, NodeStatus};
 use dagmar_common::scope::ValueView;
 use dagmar_common::step_path::format_step_path;
+use thiserror::Error;
 
 use crate::rules::RunTurn;
 use crate::state::composite::Phase;
@@ -26,27 +27,58 @@ pub(crate) enum RestartTarget {
     Item { group: u32, item: u32 },
 }
 
+/// Why a part of a live run cannot be restarted.
+#[derive(Debug, Error)]
+pub(crate) enum RestartError {
+    #[error("the step does not exist or has not been reached")]
+    NotFound,
+    #[error("the step has not ended")]
+    NotEnded,
+    #[error("the step has not failed")]
+    NotFailed,
+    #[error("the run is stopping")]
+    RunStopping,
+    #[error("the pipeline has `fail_fast`, which stops other steps")]
+    FailFast,
+    #[error("the final steps of its section have already started")]
+    FinalizersStarted,
+    #[error("downstream steps may have read its outputs")]
+    OutputsPublished,
+    #[error("a later iteration has already started")]
+    LaterIteration,
+    #[error("the results of the items are already being combined")]
+    Combining,
+    #[error("no step of this item has run")]
+    ItemNotRun,
+    #[error("a nested map, branch or section has results that would be discarded")]
+    NestedResults,
+    #[error("the failure has already started {}", format_step_path(.path))]
+    DownstreamStarted { path: String },
+    #[error("at most {max_steps} steps can be retried in a live run (got {steps})")]
+    TooManySteps { steps: u64, max_steps: u32 },
+}
+
 impl RunRow {
     /// The part to restart in order to retry the step or item at `path`, or why there is none.
-    pub fn restart_target(&self, path: &str) -> Result<RestartTarget, &'static str> {
-        const NOT_FOUND: &str = "the step does not exist or has not been reached";
+    pub fn restart_target(&self, path: &str) -> Result<RestartTarget, RestartError> {
         let mut section = SectionNo(0);
         let mut first = self.frames.get(0).first_row;
         let mut segments = path.split('.');
         loop {
-            let name = segments.next().ok_or("the step has not ended")?;
+            let name = segments.next().ok_or(RestartError::NotEnded)?;
             let no = self
                 .graph
                 .graph
                 .section(section)
                 .find(name)
-                .ok_or(NOT_FOUND)?;
+                .ok_or(RestartError::NotFound)?;
             let node = self.nodes.get(first + no.0);
-            let Some(key) = segments.next().filter(|_| !node.status.has_ended()) else {
-                return Ok(RestartTarget::Step(first + no.0));
+            let key = match segments.next() {
+                Some(key) if !node.status.has_ended() => key,
+                _ => return Ok(RestartTarget::Step(first + no.0)),
             };
             if self.composite_at(first + no.0).is_none() || node.link == NONE {
-                return Err(NOT_FOUND);
+                return Err(RestartError::NotFound);
             }
 
             let group = self.groups.get(node.link);
@@ -57,13 +89,18 @@ impl RunRow {
             let frame = frames
                 .iter()
                 .find(|(_, body)| !composite.is_dynamic() || *body == group.body);
-            let (item, _) = frame.ok_or(NOT_FOUND)?;
+            let (item, _) = frame.ok_or(RestartError::NotFound)?;
             let is_match = |frame: &&FrameRow| {
                 !frame.is_free() && frame.group == node.link && frame.item == *item
             };
             match self.frames.iter().find(is_match) {
-                Some(frame) => (section, first) = (frame.section, frame.first_row),
-                None if group.range_starting_at(*item).is_none() => return Err(NOT_FOUND),
+                Some(frame) => {
+                    section = frame.section;
+                    first = frame.first_row;
+                }
+                None if group.range_starting_at(*item).is_none() => {
+                    return Err(RestartError::NotFound);
+                }
                 None => {
                     return Ok(RestartTarget::Item {
                         group: node.link,
@@ -75,12 +112,16 @@ impl RunRow {
     }
 
     /// Checks that a part with at most `max_steps` steps can be restarted.
-    pub fn check_restartable(&self, target: RestartTarget, max_steps: u32) -> Result<(), String> {
+    pub fn check_restartable(
+        &self,
+        target: RestartTarget,
+        max_steps: u32,
+    ) -> Result<(), RestartError> {
         if self.stop.is_some() {
-            return Err("the run is stopping".to_owned());
+            return Err(RestartError::RunStopping);
         }
         if self.graph.has_fail_fast {
-            return Err("the pipeline has `fail_fast`, which stops other steps".to_owned());
+            return Err(RestartError::FailFast);
         }
 
         let counts = match target {
@@ -90,16 +131,12 @@ impl RunRow {
 
         // A cancel opens all items but not the composites in them, whose results would be lost.
         if counts.succeeded > 0 && self.has_nested_composites(target) {
-            return Err(
-                "a nested map, branch or section has results that would be discarded".to_owned(),
-            );
+            return Err(RestartError::NestedResults);
         }
 
         let steps = counts.total();
         if steps > u64::from(max_steps) {
-            return Err(format!(
-                "at most {max_steps} steps can be retried in a live run (got {steps})"
-            ));
+            return Err(RestartError::TooManySteps { steps, max_steps });
         }
         Ok(())
     }
@@ -118,18 +155,18 @@ impl RunRow {
     }
 
     /// Checks that the step can be restarted, and returns the counts of the steps nested in it.
-    fn check_step(&self, row: u32) -> Result<NodeCounts, String> {
+    fn check_step(&self, row: u32) -> Result<NodeCounts, RestartError> {
         let node = self.nodes.get(row);
         if !node.status.has_ended() {
-            return Err("the step has not ended".to_owned());
+            return Err(RestartError::NotEnded);
         }
         if node.status != NodeStatus::Failed {
-            return Err("the step has not failed".to_owned());
+            return Err(RestartError::NotFailed);
         }
 
         let frame = self.frames.get(node.frame);
         if frame.remaining_steps == 0 && self.graph.finalizers.contains_key(&frame.section) {
-            return Err("the final steps of its section have already started".to_owned());
+            return Err(RestartError::FinalizersStarted);
         }
         let started = self
             .downstream(row)
@@ -140,31 +177,28 @@ impl RunRow {
                 .graph
                 .graph
                 .path(frame.section, frame.node(started), &frame.indices);
-            let path = format_step_path(&path);
-            return Err(format!("the failure has already started {path}"));
+            return Err(RestartError::DownstreamStarted { path });
         }
 
         let has_frames = matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;
         let group = has_frames.then(|| self.groups.get(node.link));
         match group {
-            Some(group) if !group.outputs.is_empty() => {
-                Err("downstream steps may have read its outputs".to_owned())
-            }
+            Some(group) if !group.outputs.is_empty() => Err(RestartError::OutputsPublished),
             group => Ok(group.map_or_else(NodeCounts::default, |group| group.counts)),
         }
     }
 
-    fn check_item(&self, group: u32, item: u32) -> Result<NodeCounts, String> {
+    fn check_item(&self, group: u32, item: u32) -> Result<NodeCounts, RestartError> {
         let row = self.groups.get(group);
         let has_own_record = row
             .range_starting_at(item)
             .is_some_and(|range| range.is_distinct && range.count == 1);
         if self.composite(row).is_loop() {
-            Err("a later iteration has already started".to_owned())
+            Err(RestartError::LaterIteration)
         } else if row.is_reducing || row.phase != Phase::Running {
-            Err("the results of the items are already being combined".to_owned())
+            Err(RestartError::Combining)
         } else if !has_own_record {
-            Err("no step of this item has run".to_owned())
+            Err(RestartError::ItemNotRun)
         } else {
             Ok(self.counts_in(group, item))
         }
@@ -179,7 +213,7 @@ impl RunRow {
             || node.end_reason == EndReason::Reused
             || node.end_reason == EndReason::WaitEnded
             || node.fence != 0
-            || matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE
+            || (matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE)
     }
 
     /// The node at `row` and all rows downstream of it.

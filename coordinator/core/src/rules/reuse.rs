@@ -1,6 +1,7 @@
 //! Steps that reuse the result of an earlier generation, and so end without a trial.
 
 use dagmar_common::graph::{EdgeKind, NodeKind, Section};
+use dagmar_common::ids::SectionNo;
 use dagmar_common::json_list;
 use dagmar_common::lease::OutputValue;
 use dagmar_common::record::{NodeRecord, NodeStatus};
@@ -10,6 +11,13 @@ use crate::rules::RunTurn;
 use crate::state::composite::ItemRange;
 use crate::state::footprint;
 use crate::state::node::{EndReason, NONE, NodeSummary};
+
+/// The next items of a map, which ended identically in an earlier generation.
+struct ReusableItems {
+    count: u32,
+    /// The position in the list after the last of them.
+    cursor: u32,
+}
 
 impl RunTurn<'_> {
     /// The imported record whose result a task, wait or stub reuses.
@@ -30,90 +38,89 @@ impl RunTurn<'_> {
     /// Reuses the next items of a map as one range, if they ended identically in an earlier
     /// generation. Returns false if the next item must be opened.
     pub(super) fn reuse_item_range(&mut self, group: u32) -> bool {
-        let row = self.run.groups.get(group);
-        let Some(imported) = &self.run.imported else {
+        let Some(ReusableItems { count, cursor }) = self.reusable_items(group) else {
             return false;
         };
-        let next = row.next;
+        let body = self.run.groups.get(group).body;
+        let block = self.push_reused_block(body);
+
+        let row = self.run.groups.get_mut(group);
+        let first = row.next;
+        let index = row.ranges.push(ItemRange {
+            first,
+            count,
+            block,
+            is_distinct: false,
+            ended_at: self.entry.index.0,
+            result: ValueView::default(),
+        });
+        row.index_range(first, index);
+        row.next += count;
+        row.ended += count;
+        let labels = u64::from(cursor - row.cursor);
+        row.cursor = cursor;
+
+        let record = self.run.graph.frame_costs(body).record;
+        self.charge(footprint::RANGE + record + labels);
+
+        let steps = self.run.graph.step_counts[body.0 as usize] * u64::from(count);
+        self.update_counts(group, |counts| {
+            counts.waiting -= steps;
+            counts.succeeded += steps;
+        });
+        self.units += count / self.ruleset.edges_per_unit;
+        true
+    }
+
+    fn reusable_items(&self, group: u32) -> Option<ReusableItems> {
+        let row = self.run.groups.get(group);
+        let imported = self.run.imported.as_ref()?;
         let remaining = row.count.saturating_sub(row.next);
         if remaining == 0
             || row.is_truncated()
             || row.is_reducing
             || !self.run.composite(row).is_map()
         {
-            return false;
+            return None;
         }
 
-        let Some(repeated) = imported.range_containing(&self.run.composite_path(group), next)
-        else {
-            return false;
-        };
-
+        let repeated = imported.range_containing(&self.run.composite_path(group), row.next)?;
         // A range says that all steps have succeeded, but not that the items have.
         if may_fail_without_failed_step(self.run.graph.graph.section(row.body)) {
-            return false;
-        }
-        let count = (repeated.first_index + repeated.count - next).min(remaining);
-        let section = row.body;
-        let steps = self.run.graph.step_counts[row.body.0 as usize];
-        let mut cursor = row.cursor;
-        let list = row.items.clone();
-        for _ in 0..count {
-            let Some((.., next_cursor)) = json_list::next(list.raw_json(), cursor) else {
-                return false;
-            };
-            cursor = next_cursor;
+            return None;
         }
 
+        let count = (repeated.first_index + repeated.count - row.next).min(remaining);
+        let list = row.items.raw_json();
+        let mut cursor = row.cursor;
+        for _ in 0..count {
+            let (.., next_cursor) = json_list::next(list, cursor)?;
+            cursor = next_cursor;
+        }
+        Some(ReusableItems { count, cursor })
+    }
+
+    /// Adds the block of an ended frame in which every step was reused; returns its first row.
+    fn push_reused_block(&mut self, body: SectionNo) -> u32 {
         let block = self.run.ended_nodes.len() as u32;
-        let ended = self.entry.index.0;
         let graph = self.run.graph.clone();
-        let section = graph.graph.section(section);
+        let section = graph.graph.section(body);
         for no in section.nodes() {
-            let (status, reason) = if section.kind(no).is_terminal() {
+            let (status, end_reason) = if section.kind(no).is_terminal() {
                 (NodeStatus::Skipped, EndReason::NotReached)
             } else {
                 (NodeStatus::Succeeded, EndReason::Reused)
             };
-
-            let cause = NONE;
-            let trials = NONE;
-            let group = NONE;
             self.run.ended_nodes.push(NodeSummary {
                 status,
-                end_reason: reason,
-                cause,
-                last_trial: trials,
-                group,
-                ended_at: ended,
+                end_reason,
+                cause: NONE,
+                last_trial: NONE,
+                group: NONE,
+                ended_at: self.entry.index.0,
             });
         }
-
-        let is_distinct = false;
-        let result = ValueView::default();
-        let range = ItemRange {
-            first: next,
-            count,
-            block,
-            is_distinct,
-            ended_at: ended,
-            result,
-        };
-        let row = self.run.groups.get_mut(group);
-        let index = row.ranges.push(range);
-        row.index_range(next, index);
-        row.next += count;
-        row.ended += count;
-        let labels = u64::from(cursor - row.cursor);
-        row.cursor = cursor;
-        let record = graph.frame_costs(row.body).record;
-        self.charge(footprint::RANGE + record + labels);
-        self.update_counts(group, |counts| {
-            counts.waiting -= steps * u64::from(count);
-            counts.succeeded += steps * u64::from(count);
-        });
-        self.units += count / self.ruleset.edges_per_unit;
-        true
+        block
     }
 
     /// Ends the node according to its record. Everything downstream is recomputed, so joins, views

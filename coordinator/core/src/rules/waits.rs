@@ -49,7 +49,7 @@ impl RunRow {
     pub fn depth(&self) -> u32 {
         let deployment = self.context.fields.deployment.as_ref();
         deployment
-            .and_then(|it| it.parent.as_ref())
+            .and_then(|deployment| deployment.parent.as_ref())
             .map_or(0, |parent| parent.depth)
     }
 }
@@ -97,8 +97,10 @@ impl RunTurn<'_> {
 
     /// Starts the timeout of a task that is polled. A reproduction replays its result instead.
     pub(super) fn start_polling(&mut self, row: u32) {
-        let poll = self.task(row).and_then(|task| task.poll);
-        let Some(poll) = poll.filter(|_| self.run.context.fields.reproduction.is_none()) else {
+        if self.run.context.fields.reproduction.is_some() {
+            return;
+        }
+        let Some(poll) = self.task(row).and_then(|task| task.poll) else {
             return;
         };
         self.run.waits.insert(row, ActiveWait::default());
@@ -261,7 +263,9 @@ impl RunTurn<'_> {
             let node = self.run.nodes.get(row);
             let backoff = node.flags.has(NodeFlags::BACKOFF).then_some(node.link);
             let is_wall_time = matches!(self.run.wait_at(row), Some(Wait::Time(_)));
-            if let Some(wait) = self.run.waits.get_mut(&row).filter(|_| !is_wall_time) {
+            if let Some(wait) = self.run.waits.get_mut(&row)
+                && !is_wall_time
+            {
                 wait.ends_at = wait.timer.map(due);
                 wait.next_poll = backoff.map(due);
             }

@@ -188,7 +188,7 @@ impl GroupRow {
     /// The initial values of a frame, excluding its item; in a loop, the results of earlier
     /// iterations.
     pub fn initial_values(&self, frame: u32, is_loop: bool) -> ValueView {
-        let previous = frame.checked_sub(1).filter(|_| is_loop);
+        let previous = if is_loop { frame.checked_sub(1) } else { None };
         match previous.and_then(|previous| self.range_starting_at(previous)) {
             Some(range) => range.result.clone(),
             // The items of a map do not see the lists that they produce.

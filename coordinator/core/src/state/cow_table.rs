@@ -120,7 +120,9 @@ impl<T: Clone + Freeze, const ROWS: usize> Column<T, ROWS> {
 
     /// Shares all pages, so that a clone is cheap.
     pub fn share(&mut self) {
-        self.pages.iter_mut().for_each(Page::share);
+        for page in &mut self.pages {
+            page.share();
+        }
     }
 
     /// Like [`Column::share`], but leaves a table of one page as it is: copying costs less.
@@ -128,7 +130,9 @@ impl<T: Clone + Freeze, const ROWS: usize> Column<T, ROWS> {
         if self.pages.len() > 1 {
             self.share();
         } else if let Some(Page::Owned(rows)) = self.pages.first_mut() {
-            rows.iter_mut().for_each(T::freeze);
+            for row in rows {
+                row.freeze();
+            }
         }
     }
 }
@@ -139,7 +143,9 @@ impl<T: Freeze> Page<T> {
         if let Page::Owned(rows) = self {
             let mut rows = std::mem::take(rows);
             if std::mem::needs_drop::<T>() {
-                rows.iter_mut().for_each(T::freeze);
+                for row in &mut rows {
+                    row.freeze();
+                }
             }
             *self = Page::Shared(Arc::new(rows));
         }

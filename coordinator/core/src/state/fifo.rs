@@ -75,7 +75,9 @@ impl<T: Clone, const ROWS: usize> Fifo<T, ROWS> {
 impl<T: Clone + Freeze, const ROWS: usize> Fifo<T, ROWS> {
     /// Returns a copy that later pushes and pops do not change.
     pub fn freeze(&mut self) -> Self {
-        self.pages.iter_mut().for_each(Page::share);
+        for page in &mut self.pages {
+            page.share();
+        }
         self.clone()
     }
 }

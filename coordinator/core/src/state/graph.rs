@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use dagmar_common::graph::{
-    DeclaredSecrets, DecodeError, Graph, GraphAssembler, NodeKind, ParameterKinds, Task,
+    DeclaredSecrets, DecodeError, DynamicSectionError, Graph, GraphAssembler, NodeKind,
+    ParameterKinds, Task,
 };
 use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo};
+use thiserror::Error;
 
 use super::footprint::{self, FrameCosts};
 use crate::query::residents::CallIndex;
@@ -80,6 +82,22 @@ impl DecodedGraph {
     }
 }
 
+/// Why a generated section cannot be added to a graph.
+#[derive(Debug, Error)]
+pub(crate) enum ExtendError {
+    #[error(
+        "with this section, the run has more than {limit} steps; replace repeated steps by a map"
+    )]
+    TooManySteps { limit: u32 },
+    #[error(
+        "the generated sections of this run exceed {limit_mib} MiB; pass large values as outputs \
+         of steps"
+    )]
+    TooLarge { limit_mib: u32 },
+    #[error(transparent)]
+    Merge(#[from] DynamicSectionError),
+}
+
 impl SharedGraph {
     pub fn new(
         DecodedGraph {
@@ -126,7 +144,7 @@ impl SharedGraph {
         source: Digest,
         section: DecodedGraph,
         ruleset: &Ruleset,
-    ) -> Result<(), String> {
+    ) -> Result<(), ExtendError> {
         let DecodedGraph {
             graph: section,
             digest,
@@ -135,10 +153,9 @@ impl SharedGraph {
         } = section;
         let steps = self.step_counts.iter().sum::<u64>() + section.step_count() as u64;
         if steps > u64::from(ruleset.generated_steps) {
-            return Err(format!(
-                "with this section, the run has more than {} steps; replace repeated steps by a map",
-                ruleset.generated_steps
-            ));
+            return Err(ExtendError::TooManySteps {
+                limit: ruleset.generated_steps,
+            });
         }
 
         // All tasks mask all secrets, so a new one makes each of them larger.
@@ -153,11 +170,9 @@ impl SharedGraph {
         let generated_bytes =
             self.generated_bytes + bytes + changed as u64 * secrets.bytes() as u64;
         if generated_bytes > u64::from(ruleset.generated_kib) << 10 {
-            return Err(format!(
-                "the generated sections of this run exceed {} MiB; pass large values as outputs of \
-                 steps",
-                ruleset.generated_kib >> 10
-            ));
+            return Err(ExtendError::TooLarge {
+                limit_mib: ruleset.generated_kib >> 10,
+            });
         }
         let kinds = ParameterKinds::of(&section);
         let fails_fast = has_fail_fast(&section);
@@ -208,10 +223,10 @@ impl SharedGraph {
 
         let known = graph
             .conditions
-            .partition_point(|it| (it.section.0 as usize) < first);
+            .partition_point(|condition| (condition.section.0 as usize) < first);
         for condition in graph.conditions[known..]
             .iter()
-            .filter(|it| it.finalizer.is_some())
+            .filter(|condition| condition.finalizer.is_some())
         {
             let regular_steps = self.step_counts[condition.section.0 as usize] as u32;
             let section = self.finalizers.entry(condition.section);

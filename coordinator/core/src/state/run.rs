@@ -347,7 +347,10 @@ impl RunRow {
             .map_or(default, |memory_increase| memory_increase.queue);
         let isolated = self.queues[index as usize].isolated;
         let is_isolated = self.nodes.get(row).flags.has(NodeFlags::ISOLATED);
-        isolated.filter(|_| is_isolated).unwrap_or(index) as usize
+        match isolated {
+            Some(queue) if is_isolated => queue as usize,
+            _ => index as usize,
+        }
     }
 
     /// The ready nodes of a class, in the order of their queue.
@@ -408,7 +411,8 @@ impl RunRow {
     /// The run's place among those that wait for a worker: fewest leases first, backfills last.
     pub fn serving_key(&self) -> u32 {
         let deployment = self.context.fields.deployment.as_ref();
-        self.leases | u32::from(deployment.is_some_and(|it| it.backfill.is_some())) << 31
+        self.leases
+            | u32::from(deployment.is_some_and(|deployment| deployment.backfill.is_some())) << 31
     }
 
     pub fn is_live(&self) -> bool {

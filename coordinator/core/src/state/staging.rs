@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{DecodeError, GraphAssembler};
 use dagmar_common::ids::Digest;
 use dagmar_common::time::{LogTime, Span};
+use thiserror::Error;
 
 use super::footprint;
 use super::graph::DecodedGraph;
@@ -50,6 +51,16 @@ pub(crate) enum ChunkError {
     Full { needed: u64 },
     /// An earlier chunk is missing: the client has to start again.
     Gap,
+}
+
+/// Why a payload is not a valid graph.
+#[derive(Debug, Error)]
+pub(crate) enum GraphError {
+    #[error(transparent)]
+    Decode(DecodeError),
+    /// An earlier entry has found the defect, and the state keeps only its text.
+    #[error("{reason}")]
+    Rejected { reason: String },
 }
 
 impl Staging {
@@ -153,17 +164,17 @@ impl Staging {
 
     /// Removes a checked graph from the staging, or the reason why it is invalid. None if it does
     /// not match its digest.
-    pub fn take_graph(&mut self, digest: Digest) -> Option<Result<DecodedGraph, String>> {
+    pub fn take_graph(&mut self, digest: Digest) -> Option<Result<DecodedGraph, GraphError>> {
         let mut blob = self.payloads.remove(&digest)?;
         if let StagingPhase::Invalid { reason } = blob.phase {
-            return Some(Err(reason));
+            return Some(Err(GraphError::Rejected { reason }));
         }
         let graph = blob
             .assembler()
             .and_then(|assembler| DecodedGraph::finish(*assembler, blob.total));
         match graph {
             Ok(graph) => (graph.digest == digest).then_some(Ok(graph)),
-            Err(error) => Some(Err(error.to_string())),
+            Err(error) => Some(Err(GraphError::Decode(error))),
         }
     }
 

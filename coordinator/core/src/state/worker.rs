@@ -98,8 +98,8 @@ impl Workers {
     /// The workers that a namespace may use, and know of.
     pub fn serving(&self, namespace: &Namespace) -> impl Iterator<Item = (WorkerNo, &WorkerRow)> {
         let workers = (0..).map(WorkerNo).zip(&self.rows);
-        workers.filter(|(_, it)| {
-            it.readiness != Readiness::Removed && it.namespaces.contains(namespace)
+        workers.filter(|(_, worker)| {
+            worker.readiness != Readiness::Removed && worker.namespaces.contains(namespace)
         })
     }
 

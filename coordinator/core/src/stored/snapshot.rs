@@ -122,7 +122,7 @@ impl State {
             .scheduler
             .accounts
             .values()
-            .filter_map(|it| it.quota_reserved_for);
+            .filter_map(|account| account.quota_reserved_for);
         let mut classes = queues
             .map(|queue| queue.class)
             .chain(leases)
@@ -144,9 +144,9 @@ impl State {
         for staging in self.staging.values_mut() {
             staging.rebuild_assemblers();
         }
-        self.requests
-            .values_mut()
-            .for_each(Requests::rebuild_indexes);
+        for requests in self.requests.values_mut() {
+            requests.rebuild_indexes();
+        }
         for (slot, run) in self.runs.live() {
             for queue in &run.queues {
                 if let Some(leases) = queue.key {

@@ -35,12 +35,14 @@ fn deliver(harness: &mut Harness) -> Vec<(AlertEvent, Alert)> {
     harness.apply(
         pending
             .iter()
-            .map(|it| Command::AlertDone { number: it.number })
+            .map(|delivery| Command::AlertDone {
+                number: delivery.number,
+            })
             .collect(),
     );
     pending
         .into_iter()
-        .filter_map(|it| Some((it.event?, (*it.alert).clone())))
+        .filter_map(|delivery| Some((delivery.event?, (*delivery.alert).clone())))
         .collect()
 }
 
@@ -211,7 +213,7 @@ fn a_late_partition_says_what_it_waits_for_unless_the_pipeline_is_paused() {
         advance(&mut harness, HOUR);
         let subjects: Vec<_> = deliver(&mut harness)
             .into_iter()
-            .map(|it| it.1.subject)
+            .map(|(_, alert)| alert.subject)
             .collect();
         let waits_for = "the success of ingest".into();
         let late = AlertSubject::NotStarted {
@@ -269,7 +271,10 @@ fn a_full_outbox_drops_the_oldest_alert_of_the_longest_queue() {
 
     let pending = harness.state.alerts().pending_after(0);
     assert_eq!(
-        pending.iter().map(|it| it.number).collect::<Vec<_>>(),
+        pending
+            .iter()
+            .map(|delivery| delivery.number)
+            .collect::<Vec<_>>(),
         [2, 5, 6, 7]
     );
     assert_eq!(pending[0].recipient, Recipient::Named("team".into()));

@@ -165,12 +165,12 @@ impl Cluster {
                 .within_default()
                 .deployments()
                 .get(name)
-                .map(|it| it.current),
+                .map(|pipeline| pipeline.current),
             version,
             description: String::new(),
             settings: settings.0,
             children: Vec::new(),
-            next_time: schedule.and_then(|it| it.next_time(self.now())),
+            next_time: schedule.and_then(|schedule| schedule.next_time(self.now())),
         }
     }
 
@@ -193,7 +193,7 @@ impl Cluster {
             .within_default()
             .trigger_work(self.now(), true);
         work.iter()
-            .flat_map(|it| it.commands(self.now()).expect("the zones exist"))
+            .flat_map(|work| work.commands(self.now()).expect("the zones exist"))
             .collect()
     }
 
@@ -319,7 +319,7 @@ impl Cluster {
             .harness
             .running
             .iter()
-            .find(|(_, it)| it.name.run_id.as_str() == run);
+            .find(|(_, start)| start.name.run_id.as_str() == run);
         let fence = *found.expect("the run has started its step").0;
         self.harness.finish(fence, status, &[]);
     }
@@ -443,7 +443,7 @@ fn a_scheduled_time_starts_one_run_that_knows_it() {
     let context = cluster.context_of("p-20240110-0600");
     assert_eq!(context.scheduled_time, Some(utc(10, 6, 0)));
     assert_eq!(
-        context.deployment.map(|it| it.trigger()),
+        context.deployment.map(|deployment| deployment.trigger()),
         Some(TriggerKind::Schedule)
     );
 }
@@ -845,7 +845,7 @@ fn cycles_and_different_periods_are_refused() {
     let mut cluster = Cluster::with(&[("b", daily().after(&["a"])), ("c", plain().after(&["b"]))]);
     let cycle = |names: &[&str]| {
         refused(PipelineRefusal::Cycle(
-            names.iter().map(|it| (*it).to_owned()).collect(),
+            names.iter().map(|name| (*name).to_owned()).collect(),
         ))
     };
 

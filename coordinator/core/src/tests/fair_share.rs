@@ -26,9 +26,9 @@ fn return_recalled(harness: &mut Harness) {
         .state
         .leases
         .iter()
-        .filter(|(_, it)| it.is_live && it.is_recalled);
+        .filter(|(_, lease)| lease.is_live && lease.is_recalled);
     let recalled: Vec<_> = leases
-        .map(|(fence, it)| (fence, harness.state.workers.get(it.worker).id))
+        .map(|(fence, lease)| (fence, harness.state.workers.get(lease.worker).id))
         .collect();
     let command = |(fence, worker)| {
         harness.running.remove(&fence);

@@ -267,14 +267,18 @@ fn an_extended_graph_equals_one_that_is_built_at_once() {
     assert_eq!(decoded.tasks[0].secrets.masked, ["K", "L"]);
     assert!(decoded.task_at("m.0.s.dag.a").is_some() && decoded.task_at("m.1.s.dag.c").is_some());
 
-    let derived = |it: &SharedGraph| {
-        let tables = (it.tasks.clone(), it.step_counts.clone(), it.has_fail_fast);
-        let sections = (0..it.graph.sections.len() as u32).map(SectionNo);
-        let costs = Vec::from_iter(sections.map(|section| *it.frame_costs(section)));
+    let derived = |graph: &SharedGraph| {
+        let tables = (
+            graph.tasks.clone(),
+            graph.step_counts.clone(),
+            graph.has_fail_fast,
+        );
+        let sections = (0..graph.graph.sections.len() as u32).map(SectionNo);
+        let costs = Vec::from_iter(sections.map(|section| *graph.frame_costs(section)));
         (
             tables,
-            it.list_outputs.clone(),
-            it.finalizers.clone(),
+            graph.list_outputs.clone(),
+            graph.finalizers.clone(),
             costs,
         )
     };

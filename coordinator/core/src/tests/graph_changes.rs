@@ -212,15 +212,17 @@ fn a_non_idempotent_step_is_outdated_by_its_own_changes_and_by_those_before_it()
     harness.submit(&graph, &PARAMETERS);
     harness.run_to_end(&[], &[]);
     let outdated = |edited: &str, selected: &[&str]| {
-        let selection =
-            RetrySelection::new(selected.iter().map(|it| it.to_string()).collect(), false);
+        let selection = RetrySelection::new(
+            selected.iter().map(|step| step.to_string()).collect(),
+            false,
+        );
         let changes = compare(&harness, [&graph, &graph], &[edited]);
         let plan = finish(
             &harness,
             RetryPlanner::with_changes(&graph, selection, changes),
         );
         plan.outdated_step()
-            .map(|it| format!("{}: {}", it.path, PlanReason::join(&it.reasons)))
+            .map(|step| format!("{}: {}", step.path, PlanReason::join(&step.reasons)))
     };
 
     assert_eq!(outdated("other", &[]), None);

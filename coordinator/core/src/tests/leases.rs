@@ -160,9 +160,9 @@ fn an_outcome_cannot_name_the_output_of_another_trial() {
         length: 9,
         ..LogRange::default()
     });
-    let outcomes = [a, b].map(|it| Outcome {
+    let outcomes = [a, b].map(|fence| Outcome {
         log,
-        ..outcome(it, TrialStatus::Succeeded, &[])
+        ..outcome(fence, TrialStatus::Succeeded, &[])
     });
     harness.apply(vec![Command::Outcomes {
         worker: WORKER,

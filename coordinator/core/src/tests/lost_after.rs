@@ -118,7 +118,9 @@ fn a_shortened_lease_ends_by_the_same_rules() {
 fn an_exclusive_trial_with_a_time_limit_still_waits_a_minute() {
     let ends: [fn(&mut Harness); 2] = [
         |harness| next_incarnation(harness, 2, &[]),
-        |harness| _ = harness.apply(vec![Command::RemoveWorker { worker: WORKER }]),
+        |harness| {
+            harness.apply(vec![Command::RemoveWorker { worker: WORKER }]);
+        },
     ];
     for end in ends {
         let mut harness = setup(None, &[(task("a").exclusive(), Some(1))]);

@@ -151,7 +151,10 @@ fn later_steps_see_only_the_successful_items() {
 
     let artifacts = harness.running[&harness.fence("z")].scope.artifacts();
     assert_eq!(
-        artifacts.iter().map(|it| it.path()).collect::<Vec<_>>(),
+        artifacts
+            .iter()
+            .map(|artifact| artifact.path())
+            .collect::<Vec<_>>(),
         ["0", "2"]
     );
 

@@ -45,7 +45,7 @@ impl Model<'_> {
         let is_finalizer = |node| {
             graph
                 .condition(number, node)
-                .is_some_and(|it| it.finalizer.is_some())
+                .is_some_and(|condition| condition.finalizer.is_some())
         };
 
         let is_step = |node: &NodeNo| !section.kind(*node).is_terminal() && !is_finalizer(*node);
@@ -241,7 +241,7 @@ impl Model<'_> {
                     if break_on
                         .as_ref()
                         .and_then(|name| own.get(name))
-                        .is_some_and(|it| it == "true")
+                        .is_some_and(|value| value == "true")
                     {
                         break;
                     }
@@ -329,7 +329,7 @@ impl Model<'_> {
         let mut results = written.clone();
         results.remove("failed");
         let has_lists = results.values().any(|(_, is_list)| *is_list);
-        if let Some(reducer) = reducer.filter(|_| has_lists) {
+        if has_lists && let Some(reducer) = reducer {
             let mut own = inputs.clone();
             own.extend(without_list_flags(&results));
             let (succeeds, outputs) =

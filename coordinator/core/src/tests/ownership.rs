@@ -17,7 +17,7 @@ use crate::state::footprint;
 
 fn two_teams() -> (Harness, [Namespace; 2]) {
     let mut harness = Harness::new(8);
-    let teams = ["ml", "etl"].map(|it| it.parse::<Namespace>().unwrap());
+    let teams = ["ml", "etl"].map(|name| name.parse::<Namespace>().unwrap());
     for namespace in teams.clone() {
         apply(
             &mut harness,
@@ -62,7 +62,7 @@ fn submit(harness: &mut Harness, namespace: &Namespace, id: &str, graph: &Graph)
 
 fn deploy(harness: &mut Harness, namespace: &Namespace, name: &str, upstream: &[&str]) -> Reply {
     let mut settings = PipelineSettings::default();
-    settings.triggers.success = upstream.iter().map(|it| it.to_string()).collect();
+    settings.triggers.success = upstream.iter().map(|name| name.to_string()).collect();
     let activation = Activation {
         request: RequestId(1_000 + u128::from(harness.state.last_applied().0)),
         replaces: None,
@@ -266,7 +266,7 @@ fn a_success_triggers_only_the_pipelines_of_its_namespace() {
     apply(&mut harness, Command::Submit(submit));
     harness.succeed("a", &[]);
     assert_eq!(
-        [&ml, &etl].map(|it| harness.state.within(it).launches().len()),
+        [&ml, &etl].map(|namespace| harness.state.within(namespace).launches().len()),
         [1, 0]
     );
 }
@@ -322,9 +322,12 @@ fn a_full_outbox_drops_only_its_own_alerts() {
         harness.fail("a");
     }
     let pending = harness.state.alerts().pending_after(0);
-    let alerts = pending
-        .iter()
-        .map(|it| (&it.alert.namespace, it.alert.run().unwrap().as_str()));
+    let alerts = pending.iter().map(|delivery| {
+        (
+            &delivery.alert.namespace,
+            delivery.alert.run().unwrap().as_str(),
+        )
+    });
     assert_eq!(Vec::from_iter(alerts), [(&ml, "a"), (&etl, "c")]);
 }
 

@@ -120,7 +120,10 @@ fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
         Command::Hello(with_lifetime(100)),
     ]);
     let limited = |seconds: &[u64]| {
-        let steps: Vec<_> = seconds.iter().map(|it| task(&format!("{it}s"))).collect();
+        let steps: Vec<_> = seconds
+            .iter()
+            .map(|limit| task(&format!("{limit}s")))
+            .collect();
         let mut graph = graph(&steps);
         for (task, seconds) in graph.tasks.iter_mut().zip(seconds) {
             task.time_limit = (*seconds > 0).then(|| Span::from_secs(*seconds));
@@ -245,7 +248,7 @@ fn waiting_steps_are_counted_by_requirement() {
     let demands = harness.state.demand();
     let demands: Vec<_> = demands
         .iter()
-        .map(|it| (it.steps, it.cpu_millis, it.time_limit))
+        .map(|demand| (demand.steps, demand.cpu_millis, demand.time_limit))
         .collect();
     let limit = Some(Span::from_secs(7));
     assert_eq!(

@@ -24,7 +24,7 @@ fn set_pool(harness: &mut Harness, size: Option<u32>) {
 
 fn waits_for(pool: PoolId, size: Option<u32>, holders: &[&str]) -> WaitReason {
     let used = holders.len() as u32;
-    let holders = holders.iter().map(|it| it.to_string()).collect();
+    let holders = holders.iter().map(|holder| holder.to_string()).collect();
     WaitReason::Pool {
         pool,
         attempt: 1,

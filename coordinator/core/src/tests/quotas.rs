@@ -135,7 +135,7 @@ fn each_quota_holds_back_only_its_own_namespace() {
         harness.succeed("s0", &[]);
         assert_eq!(harness.running_paths(), ["s1", "s2"]);
         let reasons = harness.wait_reasons(run, Some("s3"));
-        assert!(matches!(&reasons[..], [WaitReason::Quota(it)] if it.resource == resource));
+        assert!(matches!(&reasons[..], [WaitReason::Quota(usage)] if usage.resource == resource));
         harness.submit_to("etl", &steps[..3]);
         harness.configure("ml", &[unlimited]);
         assert_eq!((harness.leases_in("ml"), harness.leases_in("etl")), (4, 3));
@@ -153,7 +153,7 @@ fn steps_beyond_the_quota_are_no_demand_for_workers() {
         .state
         .demand()
         .into_iter()
-        .map(|it| (it.namespace, it.steps));
+        .map(|demand| (demand.namespace, demand.steps));
     assert_eq!(Vec::from_iter(demand), [(named("ml"), 3)]);
 }
 
@@ -227,7 +227,9 @@ fn runs_beyond_the_quota_start_in_order() {
 
 fn worker_reasons(harness: &Harness, run: RunNo) -> Vec<UnschedulableReason> {
     match harness.wait_reasons(run, Some("a")).remove(0) {
-        WaitReason::Unschedulable { workers, .. } => workers.into_iter().map(|it| it.1).collect(),
+        WaitReason::Unschedulable { workers, .. } => {
+            workers.into_iter().map(|(_, reason)| reason).collect()
+        }
         other => panic!("{other:?}"),
     }
 }

@@ -633,7 +633,7 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
                 // Only `when: always()` runs after a cancel. Of nested finalizers, the outermost
                 // decides.
                 let is_finalizer =
-                    path.split('.').find(|it| it.ends_with("()")) == Some("always()");
+                    path.split('.').find(|segment| segment.ends_with("()")) == Some("always()");
                 assert!(
                     is_finalizer || is_first,
                     "seed {seed}: {path} started after the cancel"

@@ -102,7 +102,7 @@ fn a_cancelled_run_reports_all_attempts_of_retried_steps() {
                 harness
                     .running_paths()
                     .into_iter()
-                    .find(|it| it.starts_with(part))
+                    .find(|path| path.starts_with(part))
                     .map(str::to_owned)
             };
 
@@ -223,8 +223,10 @@ fn a_cancel_after_a_retry_loses_no_result() {
         harness.settle();
         harness.run_to_end(&[], &[]);
         let records = records(&harness, RUN);
-        let is_reused = |it: &&NodeRecord| {
-            it.path.ends_with(".s") && it.status == NodeStatus::Succeeded && it.attempts.len() == 1
+        let is_reused = |record: &&NodeRecord| {
+            record.path.ends_with(".s")
+                && record.status == NodeStatus::Succeeded
+                && record.attempts.len() == 1
         };
         assert_eq!(records.iter().filter(is_reused).count(), 3, "{records:?}");
     }
@@ -318,8 +320,9 @@ fn failures_that_are_retried_at_once_leave_no_trace() {
         let graph: Graph = graph(&random::random_steps(&mut rng, 0));
         let mut harness = Harness::new(3);
         harness.submit(&graph, &random::PARAMETERS);
-        let has_failed =
-            |it: &NodeRecord| it.status == NodeStatus::Failed && !it.attempts.is_empty();
+        let has_failed = |record: &NodeRecord| {
+            record.status == NodeStatus::Failed && !record.attempts.is_empty()
+        };
         loop {
             while !harness.ended.contains_key(&RUN) {
                 random::random_event(&mut harness, &mut rng, seed);

@@ -106,16 +106,15 @@ impl UncheckedHarness {
     /// The outcome of the trial that the last entry started, if a chain runs beside the large
     /// graph.
     fn hop(&self) -> Option<Command> {
+        if !self.has_chain {
+            return None;
+        }
+
         let start = |effect: &Effect| match effect {
             Effect::Start { fence, .. } => Some(*fence),
             _ => None,
         };
-        let fence = self
-            .applied
-            .effects
-            .iter()
-            .find_map(start)
-            .filter(|_| self.has_chain)?;
+        let fence = self.applied.effects.iter().find_map(start)?;
         let outcomes = vec![outcome(fence, TrialStatus::Succeeded, &[])];
         Some(Command::Outcomes {
             worker: WORKER,

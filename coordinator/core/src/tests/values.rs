@@ -119,7 +119,7 @@ fn trees_of_a_map_keep_the_order_of_their_items_and_steps() {
     assert!(
         seen.iter()
             .map(Artifact::hash)
-            .eq(expected.map(|it| Digest::of(it.as_bytes())))
+            .eq(expected.map(|text| Digest::of(text.as_bytes())))
     );
 }
 

@@ -206,7 +206,10 @@ fn polls_use_no_attempts_and_no_memory() {
     harness.succeed("p", &[]);
     assert_eq!(harness.run_result(run), "run ✓");
     let attempts = record(&harness, run, "p").attempts;
-    let attempts: Vec<_> = attempts.iter().map(|it| (it.number, it.status)).collect();
+    let attempts: Vec<_> = attempts
+        .iter()
+        .map(|attempt| (attempt.number, attempt.status))
+        .collect();
     assert_eq!(attempts, [(1, AttemptStatus::Succeeded)]);
     assert_eq!(harness.state.runs.get(0).trials.len(), 1);
 }

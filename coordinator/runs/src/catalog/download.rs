@@ -191,7 +191,7 @@ fn write(
     }
 
     // Each pack is downloaded once. Links come last, so that nothing is written through them.
-    entries.sort_unstable_by_key(|it| (it.content().is_none(), blob_of(it)));
+    entries.sort_unstable_by_key(|entry| (entry.content().is_none(), blob_of(entry)));
     let existing = if overwrite {
         Existing::ReplaceFiles
     } else {
@@ -282,10 +282,11 @@ impl Destination {
         let path = self.root.join(path);
         match kind {
             EntryKind::File(content) => {
-                fs::symlink_metadata(&path).is_ok_and(|it| it.is_file() && it.len() == content.size)
+                fs::symlink_metadata(&path)
+                    .is_ok_and(|metadata| metadata.is_file() && metadata.len() == content.size)
                     && regular_file::open(&path)
                         .and_then(hash)
-                        .is_ok_and(|it| it == content.hash)
+                        .is_ok_and(|actual| actual == content.hash)
             }
             EntryKind::Link(target) => fs::read_link(path).is_ok_and(|found| *found == **target),
             EntryKind::EmptyDir => path.is_dir(),

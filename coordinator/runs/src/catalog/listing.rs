@@ -137,7 +137,7 @@ impl Listing {
 
         let complete = self
             .open_row
-            .take_if(|it| path_from_wire(&it.path, &it.raw_path) != row);
+            .take_if(|open| path_from_wire(&open.path, &open.raw_path) != row);
         let directory = self.open_row.get_or_insert_with(|| describe_directory(row));
         if let Some(content) = entry.content() {
             directory.file_count += 1;
@@ -193,7 +193,7 @@ mod tests {
             let mut listing = Listing::new(&store, &namespace, filter, is_recursive).unwrap();
             let pages = std::iter::from_fn(|| listing.next_page(&store).unwrap());
             let rows = pages.flat_map(|page| page.artifacts);
-            rows.map(|it| format!("{} {} {}", it.path, it.file_count, it.size))
+            rows.map(|row| format!("{} {} {}", row.path, row.file_count, row.size))
                 .collect::<Vec<_>>()
         };
         let literal = |path: &str| PathFilter::Literal(path.into());

@@ -214,11 +214,11 @@ impl Selection {
         };
         let message = format!("{owner} has no artifact `{}`", display_path(&self.path));
         let namespace = self.load(runs, Path::new(""));
-        let similar = namespace.and_then(|it| similar_path(&runs.0, &it, &self.path));
+        let similar = namespace.and_then(|namespace| similar_path(&runs.0, &namespace, &self.path));
         let hint = similar
             .ok()
             .flatten()
-            .map(|it| format!("did you mean `{}`?", display_path(&it)));
+            .map(|similar| format!("did you mean `{}`?", display_path(&similar)));
         hint.into_iter()
             .fold(Error::new(Code::NotFound, message), Error::with_detail)
             .with_help(format!(
@@ -260,15 +260,18 @@ fn similar_path(
 
     let layers = &namespace.layers;
     let roots = layers.iter().take(SUGGESTION_CANDIDATES_MAX);
-    roots
-        .flat_map(|layer| layer.path.ancestors())
-        .for_each(&mut consider);
+    for candidate in roots.flat_map(|layer| layer.path.ancestors()) {
+        consider(candidate);
+    }
+
     let mut overlay = Overlay::new(source, layers.iter().cloned(), Path::new(""))?;
     for _ in 0..SUGGESTION_CANDIDATES_MAX {
         let Some(entry) = overlay.next(source)? else {
             break;
         };
-        entry.path.ancestors().for_each(&mut consider);
+        for candidate in entry.path.ancestors() {
+            consider(candidate);
+        }
     }
     Ok(best.map(|(_, path)| path))
 }

@@ -122,7 +122,7 @@ impl Namespace {
         let is_wanted = |place: &Path| {
             paths
                 .iter()
-                .any(|it| place.starts_with(it) || it.starts_with(place))
+                .any(|path| place.starts_with(path) || path.starts_with(place))
         };
 
         let mut namespace = Namespace::default();
@@ -161,8 +161,12 @@ impl Namespace {
     fn add(&mut self, place: PathBuf, data: &DataRef) {
         let layer = layer_at(&place, data);
         match data {
-            DataRef::File { .. } => _ = self.file_parameters.insert(place, layer.path.clone()),
-            DataRef::Object { blob, .. } => _ = self.objects.insert(*blob),
+            DataRef::File { .. } => {
+                self.file_parameters.insert(place, layer.path.clone());
+            }
+            DataRef::Object { blob, .. } => {
+                self.objects.insert(*blob);
+            }
             DataRef::Dir { .. } => {}
         }
         self.layers.push(layer);
@@ -205,7 +209,7 @@ impl Parameter {
             .range(place.items.clone()..)
             .map(|(items, _)| items.clone());
         let below: Vec<PathBuf> = below
-            .take_while(|it| it.starts_with(&place.items))
+            .take_while(|items| items.starts_with(&place.items))
             .collect();
         for items in below.iter() {
             self.values.remove(items);
@@ -242,10 +246,9 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
                 RunLogEntry::Repeated(folded)
                     if folded.nodes.iter().any(|node| !node.outputs.is_empty()) =>
                 {
-                    folded
-                        .unfold()
-                        .flat_map(|(_, nodes)| nodes)
-                        .for_each(&mut add);
+                    for node in folded.unfold().flat_map(|(_, nodes)| nodes) {
+                        add(node);
+                    }
                 }
                 RunLogEntry::Repeated(_) | RunLogEntry::Frame(_) => {}
             }
@@ -520,7 +523,7 @@ mod tests {
             parameter
                 .values
                 .keys()
-                .map(|it| data::display_path(it))
+                .map(|path| data::display_path(path))
                 .collect::<Vec<_>>()
         };
 

@@ -59,7 +59,7 @@ pub(super) fn of_step<B: RunBackend>(
     let prompt = runs
         .explain(run, Some(step))?
         .into_iter()
-        .find_map(|it| it.approval);
+        .find_map(|explanation| explanation.approval);
     Ok(prompt.map(|prompt| prompt.files))
 }
 
@@ -71,12 +71,12 @@ fn add_files(
     let patterns: Vec<_> = request
         .patterns
         .iter()
-        .map(|it| PathPattern::new(it).ok())
+        .map(|pattern| PathPattern::new(pattern).ok())
         .collect();
     let bases: Vec<&Path> = patterns
         .iter()
         .flatten()
-        .map(|it| Path::new(it.base()))
+        .map(|pattern| Path::new(pattern.base()))
         .collect();
     let namespace = Namespace::of_scope(source, &request.scope, &bases)?;
     let budget = SEARCHED_ENTRIES_MAX / patterns.len().max(1);

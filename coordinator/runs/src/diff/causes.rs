@@ -247,6 +247,28 @@ struct Traced<'a> {
     reads: [&'a Reads; 2],
 }
 
+impl Traced<'_> {
+    /// The files that differ, apart from modules whose code has the same fingerprint.
+    fn changed_files(&self) -> Vec<FileChange> {
+        let mut changes = reads::changed_files(self.reads);
+        changes.retain(|change| {
+            let [left, right] = self
+                .traces
+                .map(|trace| trace.code.fingerprint(&change.path));
+            left.is_none() || left != right
+        });
+        changes
+    }
+}
+
+/// What has been found out about a traced step before the rest of its key is compared.
+#[derive(Clone, Copy)]
+struct KnownCauses {
+    is_explained: bool,
+    has_new_definition: bool,
+    has_new_packages: bool,
+}
+
 impl<'a> Search<'a> {
     fn step(&mut self, index: usize) -> Result<(), Error> {
         if self.examined.len() == EXAMINED_STEPS_MAX || !self.examined.insert(index) {
@@ -382,7 +404,6 @@ impl<'a> Search<'a> {
             step: &step.steps[0].path,
             relevance: Relevance::Input,
         };
-        let candidate = blame.with(Relevance::Candidate);
         let before = self.causes.explanations;
         let keys = step.traces.map(|trace| &trace.key);
         let parts: BTreeSet<&KeyPart> = keys[0].differences(keys[1]).collect();
@@ -397,13 +418,7 @@ impl<'a> Search<'a> {
         }
 
         let environments = self.environments(step.steps)?;
-        let mut changes = reads::changed_files(step.reads);
-        changes.retain(|change| {
-            let [left, right] = step
-                .traces
-                .map(|trace| trace.code.fingerprint(&change.path));
-            left.is_none() || left != right
-        });
+        let changes = step.changed_files();
         let (own, software): (Vec<_>, Vec<_>) = changes.into_iter().partition(|change| {
             matches!(
                 PathOwner::of(change.path.as_path()),
@@ -418,21 +433,43 @@ impl<'a> Search<'a> {
             self.keyed_parameters(blame, step, &parts)?;
         }
 
-        let explained = self.causes.explanations > before;
-        let has_new_packages = !package_versions(&environments, Some(step.reads)).is_empty();
-        for part in &parts {
+        let known = KnownCauses {
+            is_explained: self.causes.explanations > before,
+            has_new_definition,
+            has_new_packages: !package_versions(&environments, Some(step.reads)).is_empty(),
+        };
+        self.other_key_parts(blame, step, &parts, known);
+
+        if !self.causes.is_all_unrelated {
+            self.unobserved_inputs(blame, step, before);
+        }
+        self.worker(blame.with(Relevance::Unrelated), step.steps);
+        Ok(())
+    }
+
+    /// The differing parts of a key that are not parameters.
+    fn other_key_parts(
+        &mut self,
+        blame: Blame<'_>,
+        step: &Traced<'_>,
+        parts: &BTreeSet<&KeyPart>,
+        known: KnownCauses,
+    ) {
+        let candidate = blame.with(Relevance::Candidate);
+        let keys = step.traces.map(|trace| &trace.key);
+        for part in parts {
             match part {
                 // The packages say how the virtual environment differs.
-                KeyPart::Definition(name) if has_new_packages && name == "python" => {}
+                KeyPart::Definition(name) if known.has_new_packages && name == "python" => {}
                 KeyPart::Secret(name) => self.causes.changed(blame, CauseKind::Secret, name),
                 KeyPart::Variable(name) => {
-                    let blame = if explained { candidate } else { blame };
+                    let blame = if known.is_explained { candidate } else { blame };
                     self.causes.changed(blame, CauseKind::Variable, name);
                 }
                 KeyPart::Artifacts(name) => self.causes.changed(blame, CauseKind::Artifact, name),
                 // The description of a pipeline leaves out a few details of a definition.
                 KeyPart::Definition(name)
-                    if !has_new_definition
+                    if !known.has_new_definition
                         && keys.iter().all(|key| key.parts.contains_key(part)) =>
                 {
                     let subject = format!("{name} of {}", format_step_path(blame.step));
@@ -442,18 +479,13 @@ impl<'a> Search<'a> {
                 _ => {}
             }
         }
-
-        if !self.causes.is_all_unrelated {
-            self.unobserved_inputs(blame, step, before);
-        }
-        self.worker(blame.with(Relevance::Unrelated), step.steps);
-        Ok(())
     }
 
     /// What can change a result although the traces agree.
     fn unobserved_inputs(&mut self, blame: Blame<'_>, step: &Traced<'_>, before: usize) {
         let candidate = blame.with(Relevance::Candidate);
-        let addresses = BTreeSet::from_iter(step.traces.iter().flat_map(|it| &it.connections));
+        let addresses =
+            BTreeSet::from_iter(step.traces.iter().flat_map(|trace| &trace.connections));
         if !addresses.is_empty() {
             let addresses = addresses
                 .into_iter()
@@ -470,7 +502,9 @@ impl<'a> Search<'a> {
         }
         for doubt in step.traces.iter().flat_map(|trace| &trace.doubts) {
             let path = match doubt {
-                Doubt::ModifiedInput(path) if step.reads.iter().all(|it| it.contains(path)) => {
+                Doubt::ModifiedInput(path)
+                    if step.reads.iter().all(|reads| reads.contains(path)) =>
+                {
                     continue;
                 }
                 Doubt::ModifiedInput(path)
@@ -555,12 +589,13 @@ impl<'a> Search<'a> {
         is_selected: impl Fn(&DefinitionChange) -> bool,
     ) {
         let path = wildcard_path(blame.step);
-        let applies = |it: &&DefinitionChange| it.step.is_empty() || is_inside(&path, &it.step);
+        let applies =
+            |change: &&DefinitionChange| change.step.is_empty() || is_inside(&path, &change.step);
         let changes = self
             .definitions
             .iter()
             .filter(applies)
-            .filter(|it| is_selected(it));
+            .filter(|change| is_selected(change));
         let mut changes = Vec::from_iter(changes);
         changes.sort_by_key(|change| std::cmp::Reverse(change.step.len()));
         for change in changes {
@@ -631,13 +666,14 @@ impl<'a> Search<'a> {
             differs(name)
                 || arguments
                     .into_iter()
-                    .any(|it| it.source() == Some(name) && differs(it.name()))
+                    .any(|argument| argument.source() == Some(name) && differs(argument.name()))
         };
 
         self.collections(blame, &sources)?;
         // Placeholders reach the key as part of the definition.
-        let is_substituted =
-            |name: &str| task.is_some_and(|it| it.substituted_names().any(|other| other == name));
+        let is_substituted = |name: &str| {
+            task.is_some_and(|task| task.substituted_names().any(|other| other == name))
+        };
         self.given_parameters(blame, step.steps, &|name| {
             differs(name) || is_substituted(name)
         })?;
@@ -654,7 +690,7 @@ impl<'a> Search<'a> {
                     .all(|trace| trace.key.parts.contains_key(part))
                 && task
                     .and_then(|task| task.argument(name))
-                    .is_none_or(|it| it.source().is_some())
+                    .is_none_or(|argument| argument.source().is_some())
             {
                 self.causes.changed(blame, CauseKind::Parameter, name);
             }
@@ -675,13 +711,18 @@ impl<'a> Search<'a> {
                 steps[side],
             )
         });
-        let all = BTreeMap::from_iter(given.iter().flatten().map(|(name, it)| (name, &it.source)));
+        let all = BTreeMap::from_iter(
+            given
+                .iter()
+                .flatten()
+                .map(|(name, parameter)| (name, &parameter.source)),
+        );
         let mut common = Vec::new();
         let mut one_sided = Vec::new();
         for (name, source) in all.into_iter().filter(|(name, _)| is_selected(name)) {
             let values = given
                 .each_ref()
-                .map(|side| side.get(name).map(|it| &it.value));
+                .map(|side| side.get(name).map(|parameter| &parameter.value));
             let list = if values.contains(&None) {
                 &mut one_sided
             } else {
@@ -960,7 +1001,7 @@ impl<'a> Search<'a> {
         let writers = changes
             .iter()
             .filter_map(|change| self.results.writers.get(&change.path));
-        for writer in BTreeSet::from_iter(writers.copied().filter(|it| *it < step.index)) {
+        for writer in BTreeSet::from_iter(writers.copied().filter(|writer| *writer < step.index)) {
             self.step(writer)?;
         }
 
@@ -1014,7 +1055,10 @@ impl<'a> Search<'a> {
             let Some(hash) = state.as_ref().and_then(FileState::hash) else {
                 continue;
             };
-            let Some(root) = snapshot.filter(|_| change.path.is_in_project()) else {
+            if !change.path.is_in_project() {
+                return Ok(false);
+            }
+            let Some(root) = snapshot else {
                 return Ok(false);
             };
             let content = text::content_at(self.blobs, root, change.path.as_path())?;
@@ -1101,15 +1145,15 @@ impl<'a> Search<'a> {
         let Some(both) = environments.as_ref().map(|both| both.each_ref()) else {
             return (false, false);
         };
-        let versions = both.map(|it| Some(it.python.as_ref()?.version.clone()));
+        let versions = both.map(|environment| Some(environment.python.as_ref()?.version.clone()));
         let has_new_python = matches!(&versions, [Some(left), Some(right)] if left != right);
         if has_new_python {
             self.causes
                 .compare(python, CauseKind::Python, "Python", versions);
         }
 
-        let names = both.map(|it| Some(it.os.clone()));
-        let architectures = both.map(|it| Some(it.architecture.clone()));
+        let names = both.map(|environment| Some(environment.os.clone()));
+        let architectures = both.map(|environment| Some(environment.architecture.clone()));
         let has_new_system = names[0] != names[1] || architectures[0] != architectures[1];
         self.causes
             .compare(system, CauseKind::System, "operating system", names);
@@ -1154,7 +1198,7 @@ fn package_versions(
     environments: &Environments,
     reads: Option<[&Reads; 2]>,
 ) -> BTreeMap<String, Texts> {
-    let listed = reads.map(|reads| reads.map(|it| &it.versions));
+    let listed = reads.map(|reads| reads.map(|side| &side.versions));
     let recorded = environments.as_ref().and_then(|[left, right]| {
         Some([
             &left.python.as_ref()?.packages,
@@ -1175,9 +1219,9 @@ fn package_versions(
 }
 
 fn file_kind(FileChange { path, states }: &FileChange) -> CauseKind {
-    let is_executable = states.iter().any(|it| {
+    let is_executable = states.iter().any(|state| {
         matches!(
-            it,
+            state,
             Some(FileState::File {
                 is_executable: true,
                 ..

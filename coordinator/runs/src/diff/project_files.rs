@@ -62,8 +62,11 @@ fn compare(
         CauseKind::ProjectFile
     };
 
-    let values =
-        entries.map(|entry| describe_state(&state_of(entry.filter(|_| !is_credential)?), false));
+    let values = if is_credential {
+        [None, None]
+    } else {
+        entries.map(|entry| describe_state(&state_of(entry?), false))
+    };
     let name = display_path(path);
     Ok(v1::Cause {
         kind: kind.into(),

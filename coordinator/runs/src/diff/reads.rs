@@ -57,7 +57,9 @@ impl Reads {
                         *known = known.or(state.hash());
                     }
                 }
-                (_, Observation::Listing(listing)) => _ = reads.listings.insert(path, listing),
+                (_, Observation::Listing(listing)) => {
+                    reads.listings.insert(path, listing);
+                }
                 (owner, observed) => {
                     reads.uses_python |= owner == PathOwner::Python;
                     reads.states.insert(path, observed);
@@ -138,12 +140,13 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
         let observed = sides.map(|side| side.states.get(path));
         let is_same = if observed
             .iter()
-            .any(|it| matches!(it, Some(Observation::Module(_))))
+            .any(|observation| matches!(observation, Some(Observation::Module(_))))
         {
             left.hash() == right.hash()
         } else if observed.contains(&Some(&Observation::AbsentOrEmpty)) {
-            let is_empty =
-                |it: &FileState| *it == FileState::Absent || it.hash() == Some(Digest::of(b""));
+            let is_empty = |state: &FileState| {
+                *state == FileState::Absent || state.hash() == Some(Digest::of(b""))
+            };
             is_empty(&left) && is_empty(&right)
         } else {
             left == right
@@ -167,7 +170,7 @@ pub(super) fn changed_packages([left, right]: [&Reads; 2]) -> BTreeSet<&str> {
             left.uses_package(name) != right.uses_package(name)
                 || files
                     .iter()
-                    .any(|(path, hash)| others.get(path).is_some_and(|it| it != hash))
+                    .any(|(path, hash)| others.get(path).is_some_and(|other| other != hash))
         })
     });
     changed.map(|(name, _)| name.as_str()).collect()
@@ -211,7 +214,7 @@ mod tests {
     fn listing(names: &[&str], ignored: &[&str]) -> Observation {
         let entries = |all: &[&str]| {
             all.iter()
-                .map(|it| EntryName::new(it.as_ref(), false))
+                .map(|name| EntryName::new(name.as_ref(), false))
                 .collect()
         };
         let names = entries(names);
@@ -249,7 +252,7 @@ mod tests {
             ("sql", listing(&["a", "b", "out"], &[])),
         ]);
         let changes = changed_files([&left, &right]);
-        let paths = Vec::from_iter(changes.iter().map(|it| it.path.to_string()));
+        let paths = Vec::from_iter(changes.iter().map(|change| change.path.to_string()));
         assert_eq!(paths, ["conf/local", "query", "sql/b", "sql/gone"]);
         assert_eq!(changes[2].states, [Some(FileState::Absent), None]);
     }

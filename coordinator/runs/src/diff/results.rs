@@ -101,8 +101,8 @@ impl Results {
         let remembered = paths.iter().take(REMEMBERED_PATHS_MAX - self.written.len());
         self.written.extend(
             remembered
-                .filter(|it| it.is_in_project())
-                .map(|it| (*it).clone()),
+                .filter(|path| path.is_in_project())
+                .map(|path| (*path).clone()),
         );
         let changed = Vec::from_iter(paths.into_iter().filter_map(|path| {
             let states = step.traces.map(|trace| final_file(trace, path));
@@ -165,7 +165,7 @@ fn final_file<'t>(trace: &'t Trace, path: &TracedPath) -> Option<&'t FileState> 
         let rest = &trace.inputs[trace.inputs.partition_point(|input| input.path < *path)..];
         rest.iter()
             .take_while(|input| input.path == *path)
-            .find_map(|it| match &it.observed {
+            .find_map(|input| match &input.observed {
                 Observation::State(state) => Some(state),
                 _ => None,
             })

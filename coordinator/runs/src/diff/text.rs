@@ -47,11 +47,14 @@ pub(super) fn find(
     if hash == Digest::of(b"") {
         return Ok(Some(String::new()));
     }
-    for root in trees.iter().filter(|_| path.is_relative()) {
-        if let Some(content) = content_at(blobs, *root, path)?.filter(|it| it.hash == hash)
-            && let Some(text) = read(blobs, &content)?
-        {
-            return Ok(Some(text));
+    if path.is_relative() {
+        for root in trees {
+            if let Some(content) = content_at(blobs, *root, path)?
+                && content.hash == hash
+                && let Some(text) = read(blobs, &content)?
+            {
+                return Ok(Some(text));
+            }
         }
     }
 

@@ -99,13 +99,15 @@ impl ArchiveDirectory {
             .flatten()
             .flatten();
         let present: HashSet<RunId> = directories
-            .filter_map(|it| check_run_id(it.file_name().to_str()?).ok())
+            .filter_map(|entry| check_run_id(entry.file_name().to_str()?).ok())
             .collect();
         let mut found = Vec::new();
         let mut unreadable = Vec::new();
         for run in present.difference(&indexed) {
             match Archive::newest(self, run) {
-                Ok(archive) => found.extend(archive.map(|it| IndexedRun::of(&it.manifest))),
+                Ok(archive) => {
+                    found.extend(archive.map(|archive| IndexedRun::of(&archive.manifest)))
+                }
                 Err(error) => {
                     let run = Some(run.clone());
                     unreadable.push(UnreadableArchive {
@@ -162,7 +164,7 @@ impl RunHistory for ArchiveDirectory {
         let stored = self
             .runs_dir()
             .is_dir()
-            .then(|| self.with_index(|it| self.reconcile(it)));
+            .then(|| self.with_index(|index| self.reconcile(index)));
         match stored {
             Some(Ok(indexed)) => Ok(indexed),
             _ => self.reconcile(&RunIndex::in_memory()?),

@@ -122,7 +122,7 @@ impl RunIndex {
     /// Adds runs, replacing those of the same ids.
     pub fn put(&self, runs: &[IndexedRun]) -> Result<(), Error> {
         self.database
-            .write(|it| runs.iter().try_for_each(|run| put(it, run)))
+            .write(|connection| runs.iter().try_for_each(|run| put(connection, run)))
     }
 
     pub(super) fn remove<'a>(
@@ -139,7 +139,7 @@ impl RunIndex {
 
     pub(super) fn ids(&self) -> Result<HashSet<RunId>, Error> {
         self.database
-            .read(|it| query(it, "SELECT id FROM runs", [], |row| run_id(row, 0)))
+            .read(|connection| query(connection, "SELECT id FROM runs", [], |row| run_id(row, 0)))
     }
 
     pub fn get(&self, run: &RunId) -> Result<Option<RunSummary>, Error> {
@@ -232,7 +232,11 @@ impl RunIndex {
         before: Option<&SortKey>,
         mut visit: impl FnMut(IndexedRun) -> ControlFlow<()>,
     ) -> Result<(), Error> {
-        let statuses = Vec::from_iter(ENDED_STATUSES.into_iter().filter(|it| filter.admits(*it)));
+        let statuses = Vec::from_iter(
+            ENDED_STATUSES
+                .into_iter()
+                .filter(|status| filter.admits(*status)),
+        );
         let (source, key) = match statuses[..] {
             [] => return Ok(()),
             _ if !filter.pipeline.is_empty() => {
@@ -243,7 +247,7 @@ impl RunIndex {
             _ => ("by_time WHERE true", ""),
         };
 
-        let since = filter.since.map_or(i64::MIN, |it| it.0);
+        let since = filter.since.map_or(i64::MIN, |since| since.0);
         let until = filter.until;
         // A retried run also matches by its first submission, which is earlier than its place.
         let retried = until.map(|until| ("retried WHERE generation > 0", until.0, i64::MAX));
@@ -280,13 +284,16 @@ impl RunIndex {
         let sql = "SELECT data FROM runs WHERE id >= ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3";
         let end = format!("{prefix}{}", char::MAX);
         self.database
-            .read(|it| query(it, sql, params![prefix, end, limit], summary))
+            .read(|connection| query(connection, sql, params![prefix, end, limit], summary))
     }
 
     /// The names of the pipelines that have runs.
     pub fn pipelines(&self) -> Result<Vec<String>, Error> {
-        self.database
-            .read(|it| query(it, "SELECT name FROM pipelines", [], |row| row.get(0)))
+        self.database.read(|connection| {
+            query(connection, "SELECT name FROM pipelines", [], |row| {
+                row.get(0)
+            })
+        })
     }
 
     /// Runs of a pipeline that include the `count` that were first submitted last.
@@ -324,7 +331,8 @@ impl RunIndex {
         let failed = RunStatus::Failed as u8;
         let cancelled = RunStatus::Cancelled as u8;
         let values = named_params! {":failed": failed, ":cancelled": cancelled, ":since": since.0};
-        self.database.read(|it| query(it, &sql, values, summary))
+        self.database
+            .read(|connection| query(connection, &sql, values, summary))
     }
 
     /// Up to `limit` of the runs that ended before a time.
@@ -334,7 +342,7 @@ impl RunIndex {
         let [first, second, third] = ENDED_STATUSES.map(|status| status as u8);
         let values = params![first, second, third, time.0, limit];
         self.database
-            .read(|it| query(it, sql, values, |row| run_id(row, 0)))
+            .read(|connection| query(connection, sql, values, |row| run_id(row, 0)))
     }
 }
 

@@ -135,7 +135,8 @@ impl HistorySegmentWriter {
     ) -> Result<(), Error> {
         let mut body = self.next_body();
         body.write(bytes)?;
-        let (body, checksum) = (body.range, body.checksum);
+        let checksum = body.checksum;
+        let body = body.range;
         self.push(HistoryEntry {
             run: run.clone(),
             generation,
@@ -165,7 +166,8 @@ impl HistorySegmentWriter {
             run: Box::new(IndexedRun::of(&manifest)),
             lacks_output,
         };
-        let (body, checksum) = (body.range, body.checksum);
+        let checksum = body.checksum;
+        let body = body.range;
         self.push(HistoryEntry {
             run,
             generation,

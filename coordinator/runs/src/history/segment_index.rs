@@ -148,7 +148,7 @@ impl SegmentIndex {
         let sql = "UPDATE position SET value = ?1 WHERE value = ?1 - 1";
         self.runs
             .database
-            .write(|it| execute(it, sql, [position.0.cast_signed()]))
+            .write(|connection| execute(connection, sql, [position.0.cast_signed()]))
     }
 
     /// Drops and adds segments in one transaction, so that a run that moves is never missing.
@@ -223,20 +223,20 @@ impl SegmentIndex {
 
     /// All segments, by name.
     pub fn segments(&self) -> Result<BTreeSet<StoredSegment>, Error> {
-        self.read(|it| query(it, "SELECT name, bytes FROM segments", [], segment))
+        self.read(|connection| query(connection, "SELECT name, bytes FROM segments", [], segment))
     }
 
     /// The segments that still have bytes of removed runs.
     pub fn segments_with_removed_runs(&self) -> Result<BTreeSet<StoredSegment>, Error> {
         let sql = "SELECT name, bytes FROM segments WHERE has_removed_runs";
-        self.read(|it| query(it, sql, [], segment))
+        self.read(|connection| query(connection, sql, [], segment))
     }
 
     /// The segments that have archives or output of a run.
     pub fn segments_of(&self, run: &RunId) -> Result<BTreeSet<StoredSegment>, Error> {
         let sql = "SELECT name, bytes FROM segments
             WHERE id IN (SELECT segment FROM entries WHERE run = ? AND kind != 3)";
-        self.read(|it| query(it, sql, [run.as_str()], segment))
+        self.read(|connection| query(connection, sql, [run.as_str()], segment))
     }
 
     pub fn segments_with_removals_before(
@@ -245,7 +245,7 @@ impl SegmentIndex {
     ) -> Result<BTreeSet<StoredSegment>, Error> {
         let sql = "SELECT name, bytes FROM segments
             WHERE id IN (SELECT segment FROM entries WHERE kind = 3 AND first < ?)";
-        self.read(|it| query(it, sql, [time.0], segment))
+        self.read(|connection| query(connection, sql, [time.0], segment))
     }
 
     /// Drops the entries that a removal covers.
@@ -264,7 +264,7 @@ impl SegmentIndex {
 
     /// The archived generations of a run, in ascending order.
     pub fn generations(&self, run: &RunId) -> Result<Vec<u32>, Error> {
-        let known = self.read(|it| Known::of(it, run))?;
+        let known = self.read(|connection| Known::of(connection, run))?;
         Ok(known
             .generations(ARCHIVE)
             .filter(|generation| !known.removes(*generation))
@@ -273,7 +273,7 @@ impl SegmentIndex {
 
     /// The last generation of a run that was archived, even if it has been removed since.
     pub fn last_generation(&self, run: &RunId) -> Result<Option<u32>, Error> {
-        let known = self.read(|it| Known::of(it, run))?;
+        let known = self.read(|connection| Known::of(connection, run))?;
         Ok(known
             .generations(ARCHIVE)
             .chain(known.generations(REMOVAL))
@@ -321,7 +321,7 @@ impl SegmentIndex {
                 part,
             })
         };
-        self.read(|it| query(it, sql, params![run.as_str(), OUTPUT], key))
+        self.read(|connection| query(connection, sql, params![run.as_str(), OUTPUT], key))
     }
 
     /// Finds a body. Of several copies, the same one is chosen for as long as it exists.
@@ -347,7 +347,7 @@ impl SegmentIndex {
 
         let values = params![key.run.as_str(), kind, key.generation, first, last];
         Ok(self
-            .read(|it| query::<_, Vec<_>>(it, sql, values, location))?
+            .read(|connection| query::<_, Vec<_>>(connection, sql, values, location))?
             .pop())
     }
 
@@ -360,7 +360,7 @@ impl SegmentIndex {
         let sql = "SELECT run, lacking.generation, submitted
             FROM lacking_output AS lacking CROSS JOIN runs ON id = run WHERE ended >= ?";
         let read = |row: &Row<'_>| Ok(((run_id(row, 0)?, row.get(1)?), WallTime(row.get(2)?)));
-        self.read(|it| query(it, sql, [since.0], read))
+        self.read(|connection| query(connection, sql, [since.0], read))
     }
 
     /// Up to `limit` of the removals that this host has not applied to its own files.
@@ -373,7 +373,7 @@ impl SegmentIndex {
                 part: BodyKind::Removal,
             })
         };
-        self.read(|it| query(it, sql, [limit], key))
+        self.read(|connection| query(connection, sql, [limit], key))
     }
 
     pub fn set_applied(&self, removals: &[BodyKey]) -> Result<(), Error> {
@@ -429,8 +429,9 @@ fn drop_indexes(connection: &Connection) -> DatabaseResult<Vec<String>> {
 
 /// Of several rows for a run, the first stays: it is of the same generation, or of a later one.
 fn create_indexes(connection: &Connection, statements: &[String]) -> DatabaseResult<()> {
-    let (unique, others): (Vec<_>, Vec<_>) =
-        statements.iter().partition(|it| it.contains("UNIQUE"));
+    let (unique, others): (Vec<_>, Vec<_>) = statements
+        .iter()
+        .partition(|statement| statement.contains("UNIQUE"));
     others
         .into_iter()
         .try_for_each(|sql| connection.execute_batch(sql))?;
@@ -472,11 +473,9 @@ fn add_segment(
         };
 
         let Range { start, end } = entry.body;
-        let (run, start, length) = (
-            entry.run.as_str(),
-            start.cast_signed(),
-            (end - start).cast_signed(),
-        );
+        let run = entry.run.as_str();
+        let length = (end - start).cast_signed();
+        let start = start.cast_signed();
         execute(
             connection,
             "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
@@ -737,7 +736,7 @@ mod tests {
         ];
         for (order, loaded_from) in orders
             .into_iter()
-            .flat_map(|it| (0..=3).map(move |at| (it, at)))
+            .flat_map(|order| (0..=3).map(move |at| (order, at)))
         {
             let (index, _dir) = open();
             let names = order.map(|at| stored(segments[at].0));
@@ -752,7 +751,8 @@ mod tests {
             }
 
             assert_eq!(listed(&index), ["c.1", "a.1"], "{order:?}");
-            let generations = ["a", "b", "c"].map(|it| index.generations(&RunId::new(it)).unwrap());
+            let generations =
+                ["a", "b", "c"].map(|run| index.generations(&RunId::new(run)).unwrap());
             assert_eq!(generations, [vec![0, 1], vec![], vec![1]]);
             assert_eq!(
                 index.segments_with_removed_runs().unwrap(),

@@ -79,9 +79,10 @@ impl<'a> Arguments<'a> {
 
         // An item that is an argument appears under the argument's name.
         values.retain(|name, _| {
-            let is_argument = |it: &StepArgument| it.source() == Some(name.as_str());
+            let is_argument = |argument: &StepArgument| argument.source() == Some(name.as_str());
             !name.starts_with('_')
-                && !with().any(|it| is_argument(it) && !it.name().starts_with('_'))
+                && !with()
+                    .any(|argument| is_argument(argument) && !argument.name().starts_with('_'))
         });
         values
             .into_iter()
@@ -108,7 +109,10 @@ impl<'a> Arguments<'a> {
         for (frame, map) in frames.zip(maps.iter()) {
             // The frame of a reducer has no number.
             let is_item = frame.path.ends_with(|last: char| last.is_ascii_digit());
-            let Some(map) = map.filter(|_| is_item) else {
+            if !is_item {
+                continue;
+            }
+            let Some(map) = *map else {
                 continue;
             };
             let item = Value::infer(&frame.label);

@@ -80,7 +80,7 @@ fn send_rows(
     for (name, value) in record
         .initial_parameters
         .iter()
-        .filter(|it| !it.0.starts_with('_'))
+        .filter(|(name, _)| !name.starts_with('_'))
     {
         let json = arguments::for_display(&describe_references(value));
         pages.page.parameters_json.insert(name.to_string(), json);
@@ -136,7 +136,7 @@ fn selected_sources<'a>(
         sources.retain(|source| {
             source
                 .attempt
-                .is_some_and(|it| it.number == request.attempt)
+                .is_some_and(|attempt| attempt.number == request.attempt)
         });
     }
 
@@ -165,7 +165,12 @@ fn read_row(
         ..v1::AttemptMetrics::default()
     };
     let mut all = BTreeMap::<String, Series>::new();
-    if request.include_series || source.summary.as_ref().is_none_or(|it| it.is_partial) {
+    if request.include_series
+        || source
+            .summary
+            .as_ref()
+            .is_none_or(|summary| summary.is_partial)
+    {
         let mut bytes = 0;
         let mut sent = Ok(());
         let read_log = |attempt: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
@@ -181,7 +186,10 @@ fn read_row(
             series.push(value, request.max_points);
             bytes += ENTRY_BYTES + value.json.len();
             if request.max_points == 0 && bytes >= PAGE_BYTES {
-                let metrics = all.iter_mut().map(|(name, it)| it.take(name, 0)).collect();
+                let metrics = all
+                    .iter_mut()
+                    .map(|(name, series)| series.take(name, 0))
+                    .collect();
                 pages.push(v1::AttemptMetrics {
                     metrics,
                     has_more: true,
@@ -201,7 +209,7 @@ fn read_row(
     }
     row.metrics = all
         .iter_mut()
-        .map(|(name, it)| it.take(name, request.max_points))
+        .map(|(name, series)| series.take(name, request.max_points))
         .collect();
     Ok(row)
 }
@@ -218,8 +226,8 @@ pub(crate) fn last_values(
     let mut values = BTreeMap::<String, String>::new();
     let is_running = source
         .attempt
-        .is_some_and(|it| it.status == AttemptStatus::Running);
-    if let Some(logs) = logs.filter(|_| is_running) {
+        .is_some_and(|attempt| attempt.status == AttemptStatus::Running);
+    if is_running && let Some(logs) = logs {
         let read_log = |attempt: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
             read_attempt(logs, attempt, visit)
         };
@@ -255,7 +263,7 @@ impl Pages {
             .map(|point| &point.value_json)
             .chain(row.arguments_json.values());
         let texts = texts
-            .chain(row.metrics.iter().map(|it| &it.last_json))
+            .chain(row.metrics.iter().map(|metric| &metric.last_json))
             .chain([&row.step]);
         self.bytes += texts.map(|text| ENTRY_BYTES + text.len()).sum::<usize>();
         self.page.attempts.push(row);

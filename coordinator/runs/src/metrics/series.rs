@@ -70,7 +70,8 @@ impl Series {
             }
 
             let last = keep.len() - 1;
-            (keep[0], keep[last]) = (true, true);
+            keep[0] = true;
+            keep[last] = true;
             let mut keep = keep.into_iter();
             self.points.retain(|_| keep.next() == Some(true));
             self.interval_bits += u32::from(self.points.len() > limit);
@@ -92,7 +93,8 @@ fn notable_points(points: &[v1::MetricPoint]) -> [Option<usize>; 3] {
     let mut high = None::<(usize, f64)>;
     let mut other = None;
     for (at, point) in points.iter().enumerate() {
-        let Some(number) = step_metrics::number(&point.value_json).filter(|it| it.is_finite())
+        let Some(number) =
+            step_metrics::number(&point.value_json).filter(|number| number.is_finite())
         else {
             other = other.or(Some(at));
             continue;

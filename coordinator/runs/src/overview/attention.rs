@@ -71,56 +71,37 @@ impl<B: RunBackend> Overview<B> {
             let failure = known
                 .remove(&key)
                 .or_else(|| first_failure(&self.backend, &run).ok());
-            facts
-                .failures
-                .extend(failure.clone().map(|failure| (key, failure)));
-            let Failure { step, message } = failure.unwrap_or_default();
-            let message = if message.is_empty() {
-                run.reason.clone()
-            } else {
-                message
-            };
-
-            let time = run.ended_at.map(timestamp);
-            AttentionItem {
-                step,
-                time,
-                ..item(AttentionKind::Failure, &run, message)
+            if let Some(failure) = &failure {
+                facts.failures.insert(key, failure.clone());
             }
+            failure_item(&run, failure.unwrap_or_default())
         });
-        add(
-            &mut response,
-            self.late_runs(&live, &mut facts, now)?,
-            |(run, deadline)| {
-                let message = format!(
-                    "{} past its deadline",
-                    format_span_short(now.since(deadline))
-                );
-                AttentionItem {
-                    time: Some(timestamp(deadline)),
-                    ..item(AttentionKind::Late, run, message)
-                }
-            },
-        );
+        let late = self.late_runs(&live, &mut facts, now)?;
+        add(&mut response, late, |(run, deadline)| {
+            late_item(run, deadline, now)
+        });
         drop(facts);
 
         add(&mut response, in_state(RunState::Interrupted), |run| {
             let message = "its process exited before the run ended".to_owned();
             item(AttentionKind::Interrupted, run, message)
         });
+        add(&mut response, self.blocked_items()?, |item| item);
+        Ok(response)
+    }
+
+    /// The deployed pipelines whose runs cannot start.
+    fn blocked_items(&self) -> Result<Vec<AttentionItem>, Error> {
         let blocked = self.deployed_names()?.into_iter().filter_map(|name| {
             let message = self.deployed.as_ref()?.start_error(&name)?;
-            let kind = AttentionKind::Blocked.into();
-            let pipeline = name.to_string();
             Some(AttentionItem {
-                kind,
-                pipeline,
+                kind: AttentionKind::Blocked.into(),
+                pipeline: name.to_string(),
                 message,
                 ..AttentionItem::default()
             })
         });
-        add(&mut response, blocked.collect(), |item| item);
-        Ok(response)
+        Ok(blocked.collect())
     }
 
     /// One item for each run, so that a map of approvals does not displace the others.
@@ -207,6 +188,28 @@ fn first_failure(backend: &impl RunBackend, run: &RunSummary) -> Result<Failure,
             error_line
         },
     })
+}
+
+fn failure_item(run: &RunSummary, failure: Failure) -> AttentionItem {
+    let message = if failure.message.is_empty() {
+        run.reason.clone()
+    } else {
+        failure.message
+    };
+    AttentionItem {
+        step: failure.step,
+        time: run.ended_at.map(timestamp),
+        ..item(AttentionKind::Failure, run, message)
+    }
+}
+
+fn late_item(run: &RunSummary, deadline: WallTime, now: WallTime) -> AttentionItem {
+    let delay = format_span_short(now.since(deadline));
+    let message = format!("{delay} past its deadline");
+    AttentionItem {
+        time: Some(timestamp(deadline)),
+        ..item(AttentionKind::Late, run, message)
+    }
 }
 
 fn question(reason: &Explanation) -> String {

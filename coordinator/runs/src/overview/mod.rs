@@ -76,12 +76,16 @@ impl<B: RunBackend> Overview<B> {
         let mut page: BTreeMap<String, Vec<RunSummary>> = BTreeMap::new();
         for name in following.by_ref().take(size) {
             let runs = page.entry(name.to_owned()).or_default();
-            for it in index.latest_of(name, RUNS_PER_PIPELINE)? {
-                insert_run(runs, it);
+            for run in index.latest_of(name, RUNS_PER_PIPELINE)? {
+                insert_run(runs, run);
             }
         }
         let has_more = following.count() > 0;
-        let next_page_token = page.keys().next_back().filter(|_| has_more).cloned();
+        let next_page_token = if has_more {
+            page.keys().next_back().cloned()
+        } else {
+            None
+        };
 
         for run in live {
             if let Some(runs) = page.get_mut(&run.pipeline) {

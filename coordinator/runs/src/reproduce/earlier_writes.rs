@@ -37,16 +37,24 @@ pub(crate) fn record_writes(
 ) -> Result<(), Error> {
     let before = archive.manifest.record.context.snapshot();
     let after = next.snapshot();
+    if before.is_none() || before == after {
+        return Ok(());
+    }
     let replaced = next.replaced_snapshots.last_mut();
-    let replaced = replaced.filter(|it| before != after && before.is_some() && !it.has_all_writes);
-    let (Some(replaced), Some(tree)) = (replaced, backend.working_tree()) else {
+    let Some(replaced) = replaced.filter(|replaced| !replaced.has_all_writes) else {
+        return Ok(());
+    };
+    let Some(tree) = backend.working_tree() else {
         return Ok(());
     };
 
     let mut periods = Vec::new();
     let mut has_all = true;
     for_each_step(archive.run_log()?.entries, |step| {
-        for attempt in step.attempts.iter().filter(|_| step.frame_count == 0) {
+        if step.frame_count > 0 {
+            return Ok(());
+        }
+        for attempt in &step.attempts {
             has_all &= attempt.status != AttemptStatus::Lost;
             let start = clock::system(attempt.started_at);
             periods.push(start - FILE_CLOCK_LAG..=start + attempt.duration.as_std() + ROUNDING);
@@ -63,9 +71,9 @@ pub(crate) fn record_writes(
             continue;
         }
         bytes += entry.path.as_os_str().len();
-        match entry.path.to_str().filter(|_| bytes <= PATHS_BYTES_MAX) {
-            Some(path) => replaced.written_paths.push(path.to_owned()),
-            None => has_all = false,
+        match entry.path.to_str() {
+            Some(path) if bytes <= PATHS_BYTES_MAX => replaced.written_paths.push(path.to_owned()),
+            _ => has_all = false,
         }
     }
     replaced.has_all_writes = has_all;
@@ -82,13 +90,15 @@ pub(super) fn possible_writes(
     for (index, before) in replaced
         .iter()
         .enumerate()
-        .filter(|(_, it)| !it.has_all_writes)
+        .filter(|(_, before)| !before.has_all_writes)
     {
         let after = replaced
             .get(index + 1)
-            .map_or(context.snapshot(), |it| it.snapshot);
+            .map_or(context.snapshot(), |next| next.snapshot);
         let changed = changed_entries(blobs, before.snapshot, after)?.into_iter();
-        writes.extend(changed.filter_map(|it| Some((it.path.to_path_buf(), it.content()?.hash))));
+        writes.extend(
+            changed.filter_map(|entry| Some((entry.path.to_path_buf(), entry.content()?.hash))),
+        );
     }
     Ok(writes)
 }

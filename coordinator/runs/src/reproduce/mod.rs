@@ -19,10 +19,11 @@ use dagmar_common::context::{FreshDirectory, Reproduction, RunContext};
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::{self, Graph};
-use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
 use dagmar_common::record::{NodeStatus, RunRecord, Submission, SuccessMark};
 use dagmar_coordinator_core::retry::RetryPlan;
 use dagmar_storage::references::References;
+use dagmar_storage::replay::RecordedResults;
 pub(crate) use earlier_writes::record_writes;
 use outside::OutsideFiles;
 use project::ProjectFiles;
@@ -64,21 +65,7 @@ pub(crate) fn reproduce(
         .ok_or_else(|| not_ended_error(&original))?;
     check_not_reproduction(&archive.manifest.record)?;
     let recording = Recording::load(backend, archive.run_log()?)?;
-    let mut reproduction = Reproduction {
-        original_run_id: original.to_string(),
-        ..Reproduction::default()
-    };
-    match code {
-        ReproducedCode::Recorded {
-            runs_non_idempotent,
-        } => {
-            reproduction.run_non_idempotent = runs_non_idempotent;
-            let steps = recording.run.steps.values();
-            let marked = steps.filter(|node| SuccessMark::find(&node.outputs).is_some());
-            reproduction.marked_steps = marked.map(|node| node.path.to_string()).collect();
-        }
-        ReproducedCode::Changed { .. } => reproduction.with_changes = true,
-    }
+    let mut reproduction = settings(&original, &code, &recording);
 
     let outside = OutsideFiles::of(backend, &recording, Some(&reproduction))?;
     if let Some(outside) = &outside {
@@ -91,30 +78,7 @@ pub(crate) fn reproduce(
         }
     }
 
-    let mut warnings = Vec::new();
-    let mut submission = match code {
-        ReproducedCode::Recorded { .. } => {
-            let graph = graph::encode(&images::pinned_graph(archive.run_log()?, None)?).into();
-            let mut submission =
-                Submission::from_record(recording.record().clone(), graph, request);
-            environments::pin(backend, &archive, &mut submission)?;
-            warnings = restore_recorded(backend, &archive, &recording, &mut submission)?;
-            submission
-        }
-        ReproducedCode::Changed {
-            mut submission,
-            recorded_inputs,
-        } => {
-            warnings.extend(restore_changed(
-                backend,
-                &recording,
-                &mut submission,
-                &recorded_inputs,
-            )?);
-            *submission
-        }
-    };
-
+    let (mut submission, mut warnings) = restore(backend, &archive, &recording, code, request)?;
     if let Some(outside) = outside {
         warnings.extend(outside.install(backend, &mut submission.context)?);
     }
@@ -122,38 +86,87 @@ pub(crate) fn reproduce(
     let mut graph = submission.decode_graph()?;
     remove_tracking(&mut graph, &submission.context);
     results::replay_waits(&mut graph, &reproduction, backend.working_tree().is_none());
-    let bytes = results::collect(&archive, &recording, &graph, &reproduction)?.to_bytes();
-    let blob = Digest::of(&bytes);
-    backend.store_blobs(&mut |sink| sink.put_bytes(blob, bytes.clone()))?;
-    reproduction.recorded_results = Some(blob);
+    let recorded = results::collect(&archive, &recording, &graph, &reproduction)?;
+    reproduction.recorded_results = Some(store_results(backend, &recorded)?);
 
-    let context = &mut submission.context;
-    context.submitter = submitter;
-    context.reproduction = Some(reproduction);
-    context.tracker = None;
-    context.notifier = None;
-    context.transfer = None;
-    context.validate()?;
-    let graph = graph::encode(&graph).into();
-    let submission = Submission {
-        request,
-        run,
-        is_id_generated,
-        graph,
-        ..submission
+    mark_as_reproduction(&mut submission.context, reproduction);
+    submission.context.submitter = submitter;
+    submission.context.validate()?;
+
+    submission.request = request;
+    submission.run = run;
+    submission.is_id_generated = is_id_generated;
+    submission.graph = graph::encode(&graph).into();
+    let launch = RunLaunch {
+        submission,
+        import: None,
     };
-    let started = backend.start(
-        RunLaunch {
-            submission,
-            import: None,
-        },
-        mode,
-    )?;
+    let started = backend.start(launch, mode)?;
     warnings.extend(started.warnings);
     Ok(StartedRun {
         warnings,
         ..started
     })
+}
+
+fn settings(original: &RunId, code: &ReproducedCode, recording: &Recording) -> Reproduction {
+    let mut reproduction = Reproduction {
+        original_run_id: original.to_string(),
+        ..Reproduction::default()
+    };
+    match code {
+        ReproducedCode::Recorded {
+            runs_non_idempotent,
+        } => {
+            reproduction.run_non_idempotent = *runs_non_idempotent;
+            let steps = recording.run.steps.values();
+            let marked = steps.filter(|node| SuccessMark::find(&node.outputs).is_some());
+            reproduction.marked_steps = marked.map(|node| node.path.to_string()).collect();
+        }
+        ReproducedCode::Changed { .. } => reproduction.with_changes = true,
+    }
+    reproduction
+}
+
+fn store_results(backend: &impl RunBackend, recorded: &RecordedResults) -> Result<Digest, Error> {
+    let bytes = recorded.to_bytes();
+    let blob = Digest::of(&bytes);
+    backend.store_blobs(&mut |sink| sink.put_bytes(blob, bytes.clone()))?;
+    Ok(blob)
+}
+
+fn mark_as_reproduction(context: &mut RunContext, reproduction: Reproduction) {
+    context.reproduction = Some(reproduction);
+    context.tracker = None;
+    context.notifier = None;
+    context.transfer = None;
+}
+
+/// Returns a submission with the requested code and the recorded input files, and warnings.
+fn restore(
+    backend: &impl RunBackend,
+    archive: &Archive,
+    recording: &Recording,
+    code: ReproducedCode,
+    request: RequestId,
+) -> Result<(Submission, Vec<String>), Error> {
+    match code {
+        ReproducedCode::Recorded { .. } => {
+            let graph = graph::encode(&images::pinned_graph(archive.run_log()?, None)?).into();
+            let mut submission =
+                Submission::from_record(recording.record().clone(), graph, request);
+            environments::pin(backend, archive, &mut submission)?;
+            let warnings = restore_recorded(backend, archive, recording, &mut submission)?;
+            Ok((submission, warnings))
+        }
+        ReproducedCode::Changed {
+            mut submission,
+            recorded_inputs,
+        } => {
+            let warnings = restore_changed(backend, recording, &mut submission, &recorded_inputs)?;
+            Ok((*submission, warnings))
+        }
+    }
 }
 
 /// Gives a submission the recorded code and input files, and returns warnings.
@@ -197,7 +210,7 @@ fn restore_recorded(
     files.add_inputs(recording, None)?;
     let replaced = record.context.replaced_snapshots.iter();
     let written: Vec<&Path> = replaced
-        .flat_map(|it| &it.written_paths)
+        .flat_map(|snapshot| &snapshot.written_paths)
         .map(Path::new)
         .collect();
     if !written.is_empty() {
@@ -221,7 +234,7 @@ fn restore_changed(
     let parse = |text: &String| {
         PathPattern::new(text).map_err(|reason| {
             let message = format!("invalid pattern of recorded inputs `{}`", sanitize(text));
-            Error::new(Code::Usage, message).with_detail(reason)
+            Error::new(Code::Usage, message).with_detail(reason.to_string())
         })
     };
 
@@ -359,12 +372,12 @@ pub(crate) fn follow(references: &mut References<'_>, context: &RunContext) -> R
     let files = context
         .fresh_directory
         .iter()
-        .flat_map(|it| [it.files, it.outside_files]);
+        .flat_map(|directory| [directory.files, directory.outside_files]);
     files.flatten().try_for_each(|root| references.tree(root))?;
     let results = context
         .reproduction
         .as_ref()
-        .and_then(|it| it.recorded_results);
+        .and_then(|reproduction| reproduction.recorded_results);
     results
         .into_iter()
         .try_for_each(|blob| references.recorded_results(blob))
@@ -394,7 +407,7 @@ fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     let listed: Vec<String> = items
         .by_ref()
         .take(LISTED_MAX)
-        .map(|it| it.to_string())
+        .map(|item| item.to_string())
         .collect();
     match items.count() {
         0 => listed.join(", "),

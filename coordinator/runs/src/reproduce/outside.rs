@@ -12,7 +12,7 @@ use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::ReplayMode;
 use dagmar_common::ids::Digest;
-use dagmar_storage::trace::{Doubt, FileHashes, FileState, Input, Observation, TracedPath};
+use dagmar_storage::trace::{Doubt, FileHashes, FileState, Input, Observation, Trace, TracedPath};
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
 
 use super::list;
@@ -56,63 +56,17 @@ impl<'a> OutsideFiles<'a> {
             return Ok(None);
         };
 
-        let (inputs, possible_results, overwritten_inputs, results, stored, hashes) =
-            Default::default();
         let mut files = OutsideFiles {
             recording,
             working_tree,
-            inputs,
-            possible_results,
-            overwritten_inputs,
-            results,
-            stored,
-            hashes,
+            inputs: BTreeMap::new(),
+            possible_results: HashSet::new(),
+            overwritten_inputs: BTreeSet::new(),
+            results: BTreeMap::new(),
+            stored: HashSet::new(),
+            hashes: FileHashes::default(),
         };
-        let all_writes = recording.outside_writes();
-        let mut written = HashSet::new();
-        let mut visited = HashSet::new();
-        let mut follows_untraced = false;
-        for step in &recording.steps {
-            follows_untraced |= step.complete_trace().is_none();
-            let Some(trace) = &step.trace else { continue };
-            let mode = recording.task(step).zip(reproduction);
-            let mode = mode.and_then(|(task, reproduction)| task.replay_mode(reproduction));
-            if mode.is_none_or(|mode| mode == ReplayMode::IfUnaffected) {
-                let mut shared = Vec::new();
-                if visited.insert(trace.shared_inputs) {
-                    shared = if_available(trace.load_shared_inputs(backend))?.0;
-                }
-                for Input { path, observed } in trace.inputs.iter().chain(&shared) {
-                    let state = match observed {
-                        Observation::State(FileState::Absent) => continue,
-                        Observation::State(state) => state.clone(),
-                        Observation::Listing(_) => FileState::Directory,
-                        _ => continue,
-                    };
-
-                    let is_credential = matches!(state, FileState::Credential(_));
-                    if (is_credential || !path.is_in_project()) && !written.contains(path) {
-                        let is_new = files.inputs.insert(path.clone(), state).is_none();
-                        files
-                            .possible_results
-                            .extend((is_new && follows_untraced).then(|| path.clone()));
-                    }
-                }
-
-                let modified = trace.doubts.iter().filter_map(|doubt| match doubt {
-                    Doubt::ModifiedInput(path) => Some(path),
-                    _ => None,
-                });
-                let read = trace.inputs.iter().map(|input| &input.path).chain(modified);
-                let read = read.filter(|it| all_writes.contains_key(it) && !written.contains(it));
-                files.overwritten_inputs.extend(read.cloned());
-                let writes = trace.writes.iter();
-                files
-                    .results
-                    .extend(writes.filter_map(|it| Some((&it.path, *all_writes.get(&it.path)?))));
-            }
-            written.extend(trace.writes.iter().map(|write| &write.path));
-        }
+        files.add_steps(backend, reproduction)?;
 
         let data: Vec<Digest> = files.data().map(|(_, content)| content.hash).collect();
         let absent = blobs::missing(backend, &data)?;
@@ -121,6 +75,82 @@ impl<'a> OutsideFiles<'a> {
             .filter(|hash| !absent.contains(hash))
             .collect();
         Ok(Some(files))
+    }
+
+    fn add_steps(
+        &mut self,
+        backend: &impl RunBackend,
+        reproduction: Option<&Reproduction>,
+    ) -> Result<(), Error> {
+        let recording = self.recording;
+        let all_writes = recording.outside_writes();
+        let mut written: HashSet<&TracedPath> = HashSet::new();
+        let mut visited = HashSet::new();
+        let mut follows_untraced = false;
+        for step in &recording.steps {
+            follows_untraced |= step.complete_trace().is_none();
+            let Some(trace) = &step.trace else { continue };
+
+            let mode = recording.task(step).zip(reproduction);
+            let mode = mode.and_then(|(task, reproduction)| task.replay_mode(reproduction));
+            if mode.is_none_or(|mode| mode == ReplayMode::IfUnaffected) {
+                let mut shared = Vec::new();
+                if visited.insert(trace.shared_inputs) {
+                    shared = if_available(trace.load_shared_inputs(backend))?.0;
+                }
+                for input in trace.inputs.iter().chain(&shared) {
+                    if !written.contains(&input.path) {
+                        self.add_input(input, follows_untraced);
+                    }
+                }
+                self.add_writes(trace, &all_writes, &written);
+            }
+            written.extend(trace.writes.iter().map(|write| &write.path));
+        }
+        Ok(())
+    }
+
+    fn add_input(&mut self, input: &Input, follows_untraced: bool) {
+        let Input { path, observed } = input;
+        let state = match observed {
+            Observation::State(FileState::Absent) => return,
+            Observation::State(state) => state.clone(),
+            Observation::Listing(_) => FileState::Directory,
+            _ => return,
+        };
+        let is_credential = matches!(state, FileState::Credential(_));
+        if path.is_in_project() && !is_credential {
+            return;
+        }
+
+        let is_new = self.inputs.insert(path.clone(), state).is_none();
+        if is_new && follows_untraced {
+            self.possible_results.insert(path.clone());
+        }
+    }
+
+    /// Adds the files that a step has written, and those of its inputs that the run wrote later.
+    fn add_writes(
+        &mut self,
+        trace: &'a Trace,
+        all_writes: &BTreeMap<&TracedPath, Digest>,
+        earlier_writes: &HashSet<&TracedPath>,
+    ) {
+        let modified = trace.doubts.iter().filter_map(|doubt| match doubt {
+            Doubt::ModifiedInput(path) => Some(path),
+            _ => None,
+        });
+        for path in trace.inputs.iter().map(|input| &input.path).chain(modified) {
+            if all_writes.contains_key(path) && !earlier_writes.contains(path) {
+                self.overwritten_inputs.insert(path.clone());
+            }
+        }
+
+        for write in &trace.writes {
+            if let Some(hash) = all_writes.get(&write.path) {
+                self.results.insert(&write.path, *hash);
+            }
+        }
     }
 
     /// Refuses a run whose steps would find a file as that run has left it, or would lack one.
@@ -147,14 +177,14 @@ impl<'a> OutsideFiles<'a> {
                 && !self.places(path).any(|place| place.exists())
         });
         let mut missing: Vec<String> = missing
-            .map(|(path, it)| self.describe(path, it.hash))
+            .map(|(path, content)| self.describe(path, content.hash))
             .collect();
         if record.context.code_snapshot.is_none() {
             let snapshot = recording.load_snapshot(backend, recording.last_snapshot())?;
             let credentials = self
                 .inputs
                 .keys()
-                .filter(|it| it.is_in_project() && !self.possible_results.contains(*it));
+                .filter(|path| path.is_in_project() && !self.possible_results.contains(*path));
             let absent = credentials.map(|path| path.as_path()).filter(|path| {
                 snapshot.get(path).is_none() && !self.working_tree.join(path).exists()
             });
@@ -206,8 +236,14 @@ impl<'a> OutsideFiles<'a> {
         };
         let mut restored = BTreeMap::new();
         let mut absent = Vec::new();
-        for (path, content) in self.data().filter(|(_, it)| self.stored.contains(&it.hash)) {
-            if let Some(place) = self.beside(path).filter(|it| !self.has(it, content.hash)) {
+        for (path, content) in self
+            .data()
+            .filter(|(_, content)| self.stored.contains(&content.hash))
+        {
+            if let Some(place) = self
+                .beside(path)
+                .filter(|place| !self.has(place, content.hash))
+            {
                 if !path.as_path().exists() {
                     absent.push(self.describe(path, content.hash));
                 }
@@ -223,7 +259,7 @@ impl<'a> OutsideFiles<'a> {
             let place = self.beside(path)?;
             let link = place
                 .ancestors()
-                .take_while(|it| !taken.contains(it))
+                .take_while(|ancestor| !taken.contains(ancestor))
                 .last()?;
             let text = link.strip_prefix("/").ok()?.to_str()?;
             link.exists().then(|| text.to_owned())
@@ -323,7 +359,7 @@ pub(super) fn is_data(context: &RunContext, path: &TracedPath) -> bool {
             .any(is_of_tool)
         && !path
             .extension()
-            .is_some_and(|it| SOFTWARE_EXTENSIONS.iter().any(|known| it == *known))
+            .is_some_and(|extension| SOFTWARE_EXTENSIONS.iter().any(|known| extension == *known))
 }
 
 /// The way from the project of a run to an absolute path: how many levels up, and then down.

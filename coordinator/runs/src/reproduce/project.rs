@@ -57,13 +57,12 @@ impl<'a> ProjectFiles<'a> {
         let entries = snapshot
             .into_entries()
             .into_iter()
-            .map(|it| (it.path.into(), it.kind));
-        let (required, credentials) = Default::default();
+            .map(|entry| (entry.path.into(), entry.kind));
         ProjectFiles {
             blobs,
             entries: entries.collect(),
-            required,
-            credentials,
+            required: BTreeSet::new(),
+            credentials: BTreeSet::new(),
         }
     }
 
@@ -85,7 +84,9 @@ impl<'a> ProjectFiles<'a> {
         for path in paths {
             match first.get(path) {
                 Some(entry) => self.insert(path, entry.kind.clone()),
-                None => _ = self.entries.remove(path),
+                None => {
+                    self.entries.remove(path);
+                }
             }
         }
         Ok(())
@@ -137,7 +138,10 @@ impl<'a> ProjectFiles<'a> {
                     }
 
                     // Steps saw several versions if the run was retried with changed files.
-                    let is_current = self.entries.get(&path).is_some_and(|it| is_same(it, &kind));
+                    let is_current = self
+                        .entries
+                        .get(&path)
+                        .is_some_and(|current| is_same(current, &kind));
                     if is_current || !wanted.contains_key(&path) {
                         let kind = locate(kind, &path, [&stored, &snapshots[&root]]);
                         wanted.insert(path, kind);
@@ -172,7 +176,7 @@ impl<'a> ProjectFiles<'a> {
             for write in trace
                 .writes
                 .iter()
-                .filter(|it| is_plain_path(it.path.as_path()))
+                .filter(|write| is_plain_path(write.path.as_path()))
             {
                 let path = write.path.as_path();
                 match entry_kind(&write.state) {
@@ -202,8 +206,10 @@ impl<'a> ProjectFiles<'a> {
         graph: &Graph,
         context: &mut RunContext,
     ) -> Result<Vec<String>, Error> {
-        let working_tree = backend.working_tree().map(|tree| tree.root());
-        let working_tree = working_tree.filter(|_| context.code_snapshot.is_none());
+        let working_tree = match backend.working_tree() {
+            Some(tree) if context.code_snapshot.is_none() => Some(tree.root()),
+            _ => None,
+        };
         let unavailable = self.drop_unavailable(backend, working_tree)?;
         let (missing, unneeded): (Vec<_>, Vec<_>) = unavailable
             .into_iter()
@@ -212,24 +218,7 @@ impl<'a> ProjectFiles<'a> {
             return Err(missing_inputs_error(recording, &missing));
         }
 
-        let names = |paths: &[PathBuf]| list(paths.iter().map(|path| display_path(path)));
-        let mut warnings = Vec::new();
-        if !unneeded.is_empty() {
-            warnings.push(format!(
-                "cannot restore files that are not stored: {}",
-                names(&unneeded)
-            ));
-        }
-
-        let is_absent =
-            |path: &&PathBuf| !working_tree.is_some_and(|root| root.join(path).exists());
-        let absent: Vec<PathBuf> = self.credentials.iter().filter(is_absent).cloned().collect();
-        if !absent.is_empty() {
-            warnings.push(format!(
-                "credential files are never stored, and these are missing: {}",
-                names(&absent)
-            ));
-        }
+        let warnings = self.warnings(&unneeded, working_tree);
 
         if let Some(root) = working_tree {
             self.credentials.extend(secret_files(graph));
@@ -271,6 +260,29 @@ impl<'a> ProjectFiles<'a> {
         Ok(warnings)
     }
 
+    /// Names the files that steps will not find.
+    fn warnings(&self, unavailable: &[PathBuf], working_tree: Option<&Path>) -> Vec<String> {
+        let names = |paths: &[PathBuf]| list(paths.iter().map(|path| display_path(path)));
+        let mut warnings = Vec::new();
+        if !unavailable.is_empty() {
+            warnings.push(format!(
+                "cannot restore files that are not stored: {}",
+                names(unavailable)
+            ));
+        }
+
+        let is_absent =
+            |path: &&PathBuf| !working_tree.is_some_and(|root| root.join(path).exists());
+        let absent: Vec<PathBuf> = self.credentials.iter().filter(is_absent).cloned().collect();
+        if !absent.is_empty() {
+            warnings.push(format!(
+                "credential files are never stored, and these are missing: {}",
+                names(&absent)
+            ));
+        }
+        warnings
+    }
+
     /// Finds each file in the catalog or the working tree, and returns those that neither has.
     fn drop_unavailable(
         &mut self,
@@ -281,17 +293,17 @@ impl<'a> ProjectFiles<'a> {
         let stored: BTreeSet<Digest> = contents().filter_map(FileContent::blob).collect();
         let lost = blobs::missing(backend, &Vec::from_iter(stored))?;
         let is_stored = |file: &FileContent| {
-            file.size == 0 && file.hash == Digest::of(b"")
-                || file.blob().is_some_and(|it| !lost.contains(&it))
+            let is_empty = file.size == 0 && file.hash == Digest::of(b"");
+            is_empty || file.blob().is_some_and(|blob| !lost.contains(&blob))
         };
         let others: Vec<Digest> = contents()
-            .filter(|it| !is_stored(it))
-            .map(|it| it.hash)
+            .filter(|file| !is_stored(file))
+            .map(|file| file.hash)
             .collect();
         let absent = blobs::missing(backend, &others)?;
         let others: Vec<Digest> = others
             .into_iter()
-            .filter(|it| !absent.contains(it))
+            .filter(|hash| !absent.contains(hash))
             .collect();
         let sizes: BTreeMap<Digest, u64> = backend.blob_sizes(&others)?.into_iter().collect();
         let hashes = FileHashes::default();
@@ -433,8 +445,8 @@ fn locate<const N: usize>(kind: EntryKind, path: &Path, trees: [&Tree; N]) -> En
     let mut entries = trees.into_iter().filter_map(|tree| tree.get(path));
     let is_stored = |entry: &Entry| entry.content().is_some_and(FileContent::is_available);
     entries
-        .find(|it| is_stored(it) && is_same(&it.kind, &kind))
-        .map_or(kind, |it| it.kind.clone())
+        .find(|entry| is_stored(entry) && is_same(&entry.kind, &kind))
+        .map_or(kind, |entry| entry.kind.clone())
 }
 
 fn has(snapshot: &Tree, path: &Path, kind: &EntryKind) -> bool {

@@ -41,8 +41,10 @@ impl Recording {
         let mut steps = Vec::new();
         let mut snapshots = BTreeMap::new();
         for node in run.steps.values() {
-            let has_ended = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
-            let Some(task) = run.graph.task_at(&node.path).filter(|_| has_ended) else {
+            if !matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed) {
+                continue;
+            }
+            let Some(task) = run.graph.task_at(&node.path) else {
                 continue;
             };
             let trace = Trace::named_in(&node.outputs).map(|blob| Trace::load(blobs, blob));
@@ -85,7 +87,7 @@ impl Recording {
             step.node
                 .attempts
                 .last()
-                .map(|it| (it.started_at, it.grant_index))
+                .map(|attempt| (attempt.started_at, attempt.grant_index))
         });
         Ok(Recording { run, steps })
     }
@@ -165,21 +167,27 @@ impl RecordedTask {
     /// The paths that the step is known to have written.
     pub fn written(&self) -> impl Iterator<Item = &Path> {
         let writes = self.trace.iter().flat_map(|trace| &trace.writes);
-        // A step can store a file that it has not written, which only its trace shows.
-        let artifacts = self
-            .artifacts
-            .iter()
-            .filter(|_| self.complete_trace().is_none());
+        let artifacts = self.written_artifacts().iter();
         writes
             .map(|write| write.path.as_path())
             .chain(artifacts.map(|entry| &*entry.path))
+    }
+
+    /// The artifacts that count as writes. A step can store a file that it has not written, which
+    /// only its trace shows.
+    pub fn written_artifacts(&self) -> &[Entry] {
+        if self.complete_trace().is_some() {
+            &[]
+        } else {
+            &self.artifacts
+        }
     }
 
     /// A test for paths in the project, from patterns that are relative to the step's directory.
     pub fn matcher<'a>(&'a self, patterns: &[String]) -> impl Fn(&Path) -> bool + use<'a> {
         let patterns: Vec<_> = patterns
             .iter()
-            .filter_map(|it| PathPattern::new(it).ok())
+            .filter_map(|pattern| PathPattern::new(pattern).ok())
             .collect();
         move |path| {
             let relative = path.strip_prefix(&self.directory);

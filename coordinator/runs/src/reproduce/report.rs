@@ -110,6 +110,14 @@ struct Comparison<'a> {
     report: v1::GetReproductionReportResponse,
 }
 
+/// A step that kept its result instead of running.
+struct ReplayedStep<'a> {
+    step: &'a RecordedTask,
+    task: &'a Task,
+    /// A failure has no status.
+    status: Option<ReplayStatus>,
+}
+
 impl<'a> Comparison<'a> {
     /// Adds the written files and the caveats of all steps. Returns those whose stdout is to be
     /// compared, and whether each has outputs.
@@ -119,19 +127,19 @@ impl<'a> Comparison<'a> {
     ) -> Result<BTreeMap<Arc<str>, bool>, Error> {
         let old = self.old;
         let new = self.new;
-        let originals: HashMap<_, _> = old.steps.iter().map(|it| (&it.node.path, it)).collect();
-        let positions: HashMap<Arc<str>, usize> = self
-            .outputs
+        let originals: HashMap<_, _> = old
+            .steps
             .iter()
-            .enumerate()
-            .map(|(index, (path, _))| (path.clone(), index))
+            .map(|step| (&step.node.path, step))
             .collect();
+        let positions = self.output_positions();
         let mut audit = InputAudit::new(
             self.blobs,
             [old, new],
             working_tree,
             self.settings.with_changes,
         )?;
+
         let mut printing = BTreeMap::new();
         let mut replayed = Vec::new();
         let mut tasks = HashSet::new();
@@ -145,13 +153,13 @@ impl<'a> Comparison<'a> {
             let status = ReplayStatus::find(&step.node.outputs);
             let never_runs = task
                 .replay_mode(self.settings)
-                .is_some_and(|it| it != ReplayMode::IfUnaffected);
+                .is_some_and(|mode| mode != ReplayMode::IfUnaffected);
             if status.is_some() || never_runs {
                 // Its outputs are copies, which must not count as reproduced.
                 self.outputs[position]
                     .1
                     .retain(|(_, output)| matches!(output, OutputComparison::Different(_)));
-                replayed.push((step, task, status));
+                replayed.push(ReplayedStep { step, task, status });
                 audit.skip(step);
                 continue;
             }
@@ -163,11 +171,10 @@ impl<'a> Comparison<'a> {
             let Some(original) = original else { continue };
             let files = self.compare_writes(task, original, step);
             let outputs = &mut self.outputs[position].1;
-            let names: HashSet<String> = outputs.iter().map(|(name, _)| name.clone()).collect();
-            outputs.extend(files.into_iter().filter(|(name, _)| !names.contains(name)));
+            add_new_outputs(outputs, files);
             let has_outputs = outputs.iter().any(|(name, _)| name != STATE) || has_files(step);
-            let traces = [original, step].into_iter().flat_map(|side| &side.trace);
-            let connections: BTreeSet<&String> = traces.flat_map(|it| &it.connections).collect();
+
+            let connections = connections_of([original, step]);
             if !connections.is_empty() {
                 self.add(path, Caveat::Network(list(&connections)));
             }
@@ -186,6 +193,15 @@ impl<'a> Comparison<'a> {
         }
         self.flag_replayed(replayed)?;
         Ok(printing)
+    }
+
+    /// The index of each step in `outputs`.
+    fn output_positions(&self) -> HashMap<Arc<str>, usize> {
+        self.outputs
+            .iter()
+            .enumerate()
+            .map(|(index, (path, _))| (path.clone(), index))
+            .collect()
     }
 
     /// Compares the files that a step wrote, apart from its artifacts.
@@ -214,7 +230,7 @@ impl<'a> Comparison<'a> {
         let varies = step.matcher(&task.varies);
         let recorded = original.complete_trace();
         let [before, after] =
-            [recorded, Some(trace)].map(|it| it.map(written_files).unwrap_or_default());
+            [recorded, Some(trace)].map(|trace| trace.map(written_files).unwrap_or_default());
         let mut outputs = Outputs::new();
         let mut unrecorded = Vec::new();
         let mut unrepeated = Vec::new();
@@ -284,7 +300,7 @@ impl<'a> Comparison<'a> {
                 .filter(|name| before.get(*name) != after.get(*name));
             let changed = changed.map(|name| {
                 let [old, new] =
-                    [&before, &after].map(|it| it.get(name).map_or("none", String::as_str));
+                    [&before, &after].map(|side| side.get(name).map_or("none", String::as_str));
                 format!("{} {old} → {new}", name.1)
             });
             self.add_list(path, Caveat::Environment, changed);
@@ -310,112 +326,108 @@ impl<'a> Comparison<'a> {
     }
 
     /// Says which of the steps that kept their results might have others if they ran.
-    fn flag_replayed(
-        &mut self,
-        steps: Vec<(&RecordedTask, &Task, Option<ReplayStatus>)>,
-    ) -> Result<(), Error> {
+    fn flag_replayed(&mut self, steps: Vec<ReplayedStep<'_>>) -> Result<(), Error> {
         self.report.replayed_count = steps.len() as u64;
-        let with_changes = self.settings.with_changes;
-        let changed_files = if with_changes {
+        let changed_files = if self.settings.with_changes {
             self.changed_files()?
         } else {
             Vec::new()
         };
+        let changed_tasks = self.changed_tasks();
 
+        for step in steps {
+            self.flag_replayed_step(step, &changed_tasks, &changed_files);
+        }
+        if self.settings.with_changes {
+            self.flag_ignored_defaults();
+        }
+
+        self.report.changed_files = changed_files.into_iter().take(ITEMS_MAX).collect();
+        Ok(())
+    }
+
+    fn flag_replayed_step(
+        &mut self,
+        replayed: ReplayedStep<'_>,
+        changed_tasks: &BTreeSet<String>,
+        changed_files: &[String],
+    ) {
+        let ReplayedStep { step, task, status } = replayed;
+        let path = &step.node.path;
+        let with_changes = self.settings.with_changes;
+        let recorded = self.old.run.steps.get(path);
+        let is_recorded = recorded.is_some_and(|node| node.status == step.node.status);
+        let mut status = status.unwrap_or(ReplayStatus {
+            is_recorded,
+            ..Default::default()
+        });
+
+        if !status.is_recorded {
+            self.add(path, Caveat::NoRecordedResult);
+            // Its state says nothing about the changes.
+            if with_changes
+                && let Some((_, outputs)) = self.outputs.iter_mut().find(|(other, _)| other == path)
+            {
+                outputs.clear();
+            }
+            return;
+        }
+        if task.replay.is_some() {
+            // An approval.
+            return;
+        }
+
+        if step.complete_trace().is_none() {
+            let own = wildcard_path(path);
+            for changed in changed_tasks {
+                if self.new.run.graph.precedes(changed, &own) {
+                    let change = format!("the result of {} changed", format_step_path(changed));
+                    status.changes.push(change);
+                }
+            }
+            if status.changes.is_empty() {
+                self.add_list(path, Caveat::PossiblyOutdated, changed_files);
+            }
+        }
+
+        if !with_changes {
+            let has_outputs = has_values(step) || has_files(step);
+            self.add(path, Caveat::NotRun { has_outputs });
+        }
+        self.add_list(path, Caveat::Outdated, status.changes);
+        self.add_list(path, Caveat::UnrestoredWrites, status.unrestored);
+    }
+
+    /// Names the parameters whose new defaults have no effect, because they have recorded values.
+    fn flag_ignored_defaults(&mut self) {
+        let old = &self.old.run;
+        let new = &self.new.run;
+        let ignored = new.graph.parameters.iter().filter(|parameter| {
+            let name = parameter.name.as_str();
+            let mut originals = old.graph.parameters.iter();
+            let has_new_default = originals
+                .any(|original| original.name == name && original.default != parameter.default);
+            let mut values = new.record.initial_parameters.iter();
+            has_new_default
+                && values
+                    .any(|given| *given.0 == *name && old.record.initial_parameters.contains(given))
+        });
+        let names = ignored.map(|parameter| &parameter.name);
+        self.add_list("", Caveat::IgnoredDefaults, names);
+    }
+
+    /// The tasks of which a step has an output that differs.
+    fn changed_tasks(&self) -> BTreeSet<String> {
         let is_different = |outputs: &Outputs| {
             outputs
                 .iter()
                 .any(|(_, output)| matches!(output, OutputComparison::Different(_)))
         };
-
-        let changed = self
-            .outputs
+        self.outputs
             .iter()
-            .filter(|(_, outputs)| is_different(outputs));
-        let changed_tasks: BTreeSet<String> =
-            changed.map(|(path, _)| wildcard_path(path)).collect();
-        for (step, task, status) in steps {
-            let path = &step.node.path;
-            // A failure has no status.
-            let recorded = self.old.run.steps.get(path);
-            let is_recorded = recorded.is_some_and(|node| node.status == step.node.status);
-            let mut status = status.unwrap_or(ReplayStatus {
-                is_recorded,
-                ..Default::default()
-            });
-            if !status.is_recorded {
-                self.add(path, Caveat::NoRecordedResult);
-                // Its state says nothing about the changes.
-                if let Some((_, outputs)) = self
-                    .outputs
-                    .iter_mut()
-                    .find(|(it, _)| with_changes && it == path)
-                {
-                    outputs.clear();
-                }
-                continue;
-            }
-
-            if task.replay.is_some() {
-                // An approval.
-                continue;
-            }
-            if step.complete_trace().is_none() {
-                let own = wildcard_path(path);
-                let ancestors = changed_tasks
-                    .iter()
-                    .filter(|it| self.new.run.graph.precedes(it, &own));
-                let ancestors =
-                    ancestors.map(|it| format!("the result of {} changed", format_step_path(it)));
-                status.changes.extend(ancestors);
-                if status.changes.is_empty() {
-                    self.add_list(path, Caveat::PossiblyOutdated, &changed_files);
-                }
-            }
-
-            if !with_changes {
-                let is_result = |kind| {
-                    matches!(
-                        kind,
-                        OutputKind::Parameter | OutputKind::File | OutputKind::Metric
-                    )
-                };
-
-                let has_values = step
-                    .node
-                    .outputs
-                    .iter()
-                    .any(|(key, _)| is_result(OutputKind::of(key)));
-                self.add(
-                    path,
-                    Caveat::NotRun {
-                        has_outputs: has_values || has_files(step),
-                    },
-                );
-            }
-            self.add_list(path, Caveat::Outdated, status.changes);
-            self.add_list(path, Caveat::UnrestoredWrites, status.unrestored);
-        }
-
-        if with_changes {
-            let old = &self.old.run;
-            let new = &self.new.run;
-            let ignored = new.graph.parameters.iter().filter(|parameter| {
-                let name = parameter.name.as_str();
-                old.graph
-                    .parameters
-                    .iter()
-                    .any(|it| it.name == name && it.default != parameter.default)
-                    && new
-                        .record
-                        .initial_parameters
-                        .iter()
-                        .any(|it| *it.0 == *name && old.record.initial_parameters.contains(it))
-            });
-            self.add_list("", Caveat::IgnoredDefaults, ignored.map(|it| &it.name));
-        }
-        self.report.changed_files = changed_files.into_iter().take(ITEMS_MAX).collect();
-        Ok(())
+            .filter(|(_, outputs)| is_different(outputs))
+            .map(|(path, _)| wildcard_path(path))
+            .collect()
     }
 
     /// The files in which the projects of the two runs differ, apart from their results and from
@@ -478,39 +490,7 @@ impl<'a> Comparison<'a> {
         let mut report = self.report;
         for (path, outputs) in self.outputs {
             for (name, output) in outputs {
-                let (result, count, values) = match output {
-                    OutputComparison::Same if name == STATE => continue,
-                    OutputComparison::Same => (
-                        ReproducedOutputResult::Same,
-                        &mut report.same_count,
-                        [None, None],
-                    ),
-                    OutputComparison::Varies => (
-                        ReproducedOutputResult::Varies,
-                        &mut report.varying_count,
-                        [None, None],
-                    ),
-                    OutputComparison::Different(values) => (
-                        ReproducedOutputResult::Different,
-                        &mut report.different_count,
-                        values,
-                    ),
-                };
-
-                *count += 1;
-                if *count <= ITEMS_MAX as u64 {
-                    let truncated = |text: String| text.chars().take(VALUE_CHARS_MAX).collect();
-                    let [original, reproduced] = values.map(|text| text.map(truncated));
-                    let step = format_step_path(&path);
-                    let result = result.into();
-                    report.outputs.push(v1::ReproducedOutput {
-                        step,
-                        name,
-                        result,
-                        original,
-                        reproduced,
-                    });
-                }
+                add_output(&mut report, &path, name, output);
             }
         }
 
@@ -518,7 +498,7 @@ impl<'a> Comparison<'a> {
         let lacks_inputs = self
             .caveats
             .keys()
-            .any(|(_, it)| matches!(it, Caveat::MissingInputs(_)));
+            .any(|(_, caveat)| matches!(caveat, Caveat::MissingInputs(_)));
         let caveats =
             self.caveats
                 .into_iter()
@@ -533,19 +513,73 @@ impl<'a> Comparison<'a> {
             .caveats
             .sort_by_key(|caveat| !caveat.prevents_verification);
         report.caveats.truncate(ITEMS_MAX);
-        report.set_verdict(if report.different_count > 0 && !lacks_inputs {
-            ReproductionVerdict::Different
-        } else if report
+
+        let is_unverified = report
             .caveats
             .iter()
-            .any(|caveat| caveat.prevents_verification)
-        {
+            .any(|caveat| caveat.prevents_verification);
+        let verdict = if report.different_count > 0 && !lacks_inputs {
+            ReproductionVerdict::Different
+        } else if is_unverified {
             ReproductionVerdict::NotVerified
         } else {
             ReproductionVerdict::Same
-        });
+        };
+        report.set_verdict(verdict);
         report
     }
+}
+
+/// Counts an output, and lists it if there is room.
+fn add_output(
+    report: &mut v1::GetReproductionReportResponse,
+    path: &str,
+    name: String,
+    output: OutputComparison,
+) {
+    let (result, count, values) = match output {
+        OutputComparison::Same if name == STATE => return,
+        OutputComparison::Same => (
+            ReproducedOutputResult::Same,
+            &mut report.same_count,
+            [None, None],
+        ),
+        OutputComparison::Varies => (
+            ReproducedOutputResult::Varies,
+            &mut report.varying_count,
+            [None, None],
+        ),
+        OutputComparison::Different(values) => (
+            ReproducedOutputResult::Different,
+            &mut report.different_count,
+            values,
+        ),
+    };
+    *count += 1;
+    if *count > ITEMS_MAX as u64 {
+        return;
+    }
+
+    let truncated = |text: String| text.chars().take(VALUE_CHARS_MAX).collect();
+    let [original, reproduced] = values.map(|text| text.map(truncated));
+    report.outputs.push(v1::ReproducedOutput {
+        step: format_step_path(path),
+        name,
+        result: result.into(),
+        original,
+        reproduced,
+    });
+}
+
+/// Adds the outputs whose names are not taken.
+fn add_new_outputs(outputs: &mut Outputs, added: Outputs) {
+    let names: HashSet<String> = outputs.iter().map(|(name, _)| name.clone()).collect();
+    outputs.extend(added.into_iter().filter(|(name, _)| !names.contains(name)));
+}
+
+fn connections_of(steps: [&RecordedTask; 2]) -> BTreeSet<&String> {
+    let traces = steps.into_iter().flat_map(|step| &step.trace);
+    traces.flat_map(|trace| &trace.connections).collect()
 }
 
 /// The files and links that a step has left.
@@ -557,6 +591,15 @@ fn written_files(trace: &Trace) -> BTreeMap<&TracedPath, &FileState> {
         )
     });
     writes.map(|write| (&write.path, &write.state)).collect()
+}
+
+fn has_values(step: &RecordedTask) -> bool {
+    step.node.outputs.iter().any(|(key, _)| {
+        matches!(
+            OutputKind::of(key),
+            OutputKind::Parameter | OutputKind::File | OutputKind::Metric
+        )
+    })
 }
 
 fn has_files(step: &RecordedTask) -> bool {
@@ -609,7 +652,7 @@ fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<(bool,
                 python
                     .packages
                     .into_iter()
-                    .map(|(name, it)| ((true, name), it)),
+                    .map(|(name, version)| ((true, name), version)),
             );
         }
     }
@@ -640,7 +683,7 @@ fn stdout_checksums(
         if is_last && stream == LogStream::Stdout && steps.contains_key(&path) && !bytes.is_empty()
         {
             let (length, checksum) = checksums.entry(path).or_default();
-            *length = *length + bytes.len();
+            *length += bytes.len();
             *checksum = crc32c::crc32c_append(*checksum, &bytes);
         }
     }

@@ -79,17 +79,19 @@ pub(super) fn collect(
     };
     for node in recording.run.steps.values() {
         // The original's steps that were generated are not in a newer graph yet.
-        let task = graph.task_at(&node.path).or_else(|| {
-            recorded_graph
-                .task_at(&node.path)
-                .filter(|_| graph.may_contain(&node.path))
-        });
+        let mut task = graph.task_at(&node.path);
+        if task.is_none() && graph.may_contain(&node.path) {
+            task = recorded_graph.task_at(&node.path);
+        }
         let may_replay = task.is_some_and(|task| task.replay_mode(reproduction).is_some())
             || reproduction
                 .marked_steps
                 .iter()
                 .any(|marked| **marked == *node.path);
-        let Some(mut step) = result_of(node).filter(|_| may_replay) else {
+        if !may_replay {
+            continue;
+        }
+        let Some(mut step) = result_of(node) else {
             continue;
         };
 
@@ -124,7 +126,7 @@ fn result_of(node: &NodeRecord) -> Option<RecordedStep> {
         NodeStatus::Succeeded => None,
         NodeStatus::Failed => Some(
             attempt
-                .and_then(|it| it.reason)
+                .and_then(|attempt| attempt.reason)
                 .unwrap_or(ExitReason::Code(1)),
         ),
         _ => return None,
@@ -180,9 +182,11 @@ fn is_redefined([old, new]: [&Graph; 2], node: &NodeRecord) -> bool {
 /// The composites around a step, outermost first.
 fn enclosing<'g>(graph: &'g Graph, path: &str) -> Vec<&'g CompositeMode> {
     let components = graph.resolve_path(path).unwrap_or_default().into_iter();
-    let modes = components.filter_map(|it| match graph.section(it.section).kind(it.node) {
-        NodeKind::Composite(composite) => Some(&graph.composite(composite).mode),
-        _ => None,
+    let modes = components.filter_map(|component| {
+        match graph.section(component.section).kind(component.node) {
+            NodeKind::Composite(composite) => Some(&graph.composite(composite).mode),
+            _ => None,
+        }
     });
     modes.collect()
 }

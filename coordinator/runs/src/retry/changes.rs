@@ -85,6 +85,7 @@ pub(crate) fn find(
     let context = &submission.context;
     let tree = backend.working_tree();
     let written = WrittenFiles::of(archive, backend)?;
+
     let mut snapshots = Snapshots {
         blobs: backend,
         loaded: HashMap::new(),
@@ -96,7 +97,13 @@ pub(crate) fn find(
         hashes: &hashes,
     });
     let is_in_place = context.code_snapshot.is_none();
-    let files = CurrentFiles::new(backend, snapshot.as_deref().filter(|_| !is_in_place), live);
+    let copied = if is_in_place {
+        None
+    } else {
+        snapshot.as_deref()
+    };
+    let files = CurrentFiles::new(backend, copied, live);
+
     let mut review = StepReview {
         scope,
         secrets,
@@ -118,69 +125,22 @@ pub(crate) fn find(
         earlier_snapshots: BTreeSet::from_iter(record.context.snapshot()),
         findings: Findings::default(),
     };
+
     let tasks = TaskIndex::new(graph);
-    for_each_step(archive.entries(), |step| {
-        let has_result = matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed);
-        let task = tasks.get(&step.path).filter(|_| has_result);
-        task.map_or(Ok(()), |task| review.add(&step, task))
-    })?;
-    let StepReview {
-        mut changed_inputs,
-        used_values,
-        mut snapshots,
-        earlier_snapshots,
-        mut findings,
-        ..
-    } = review;
+    review.add_steps(archive, &tasks)?;
     if scope == InvalidationScope::NewRun {
-        let find_missing = |digests: &[Digest]| blobs::missing(backend, digests);
-        let lost = plan::steps_with_lost_results(archive, backend, &find_missing)?;
-        let changed = changed_outputs(&written, &files, is_in_place);
-        for (step, reason) in lost.into_iter().chain(changed) {
-            changed_inputs.entry(step).or_default().push(reason);
-        }
-        changed_inputs.retain(|step, _| tasks.get(step).is_some());
+        review.add_lost_results(backend, archive)?;
+        review.add_reasons(changed_outputs(&written, &files, is_in_place));
+        review
+            .changed_inputs
+            .retain(|step, _| tasks.get(step).is_some());
     }
+    review.list_changed_files(record, &written)?;
 
-    if let Some(snapshot) = &snapshot {
-        let earlier = earlier_snapshots
-            .into_iter()
-            .map(|root| snapshots.get(Some(root)));
-        let earlier: Vec<_> = earlier
-            .filter_map(Result::transpose)
-            .collect::<Result<_, _>>()?;
-        let root = tree.map(|tree| tree.root());
-        findings.changed_files = changed_files(record, &earlier, snapshot, &written, root);
-    }
-
-    let parameters: [BTreeMap<_, _>; 2] = [&record.initial_parameters, &submission.parameters]
-        .map(|values| values.iter().cloned().collect());
-    let outage = OnceCell::new();
-    let external = ExternalChanges {
-        parameters: changed_parameters(&parameters),
-        item_edit: &|items| {
-            item_edit(items, &parameters, backend).unwrap_or_else(|error| {
-                outage.get_or_init(|| error);
-                None
-            })
-        },
-        used_values: &used_values,
-        changed_inputs: &changed_inputs,
-        has_stand_ins: scope == InvalidationScope::NewRun,
-        output_names: &|| written_values(archive),
-    };
-    let changes = GraphChanges::between(recorded, graph, &external);
-    if let Some(error) = outage.get() {
-        return Err(error.clone());
-    }
-
-    Ok((
-        changes,
-        Findings {
-            written,
-            ..findings
-        },
-    ))
+    let changes = review.compare_graphs(backend, archive, [recorded, graph])?;
+    let mut findings = review.findings;
+    findings.written = written;
+    Ok((changes, findings))
 }
 
 struct Snapshots<'a> {
@@ -225,6 +185,80 @@ struct StepReview<'a> {
 }
 
 impl<'a> StepReview<'a> {
+    fn add_steps(&mut self, archive: &Archive, tasks: &TaskIndex<'a>) -> Result<(), Error> {
+        for_each_step(archive.entries(), |step| {
+            let has_result = matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed);
+            if has_result && let Some(task) = tasks.get(&step.path) {
+                self.add(&step, task)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn add_lost_results(
+        &mut self,
+        backend: &impl RunBackend,
+        archive: &Archive,
+    ) -> Result<(), Error> {
+        let find_missing = |digests: &[Digest]| blobs::missing(backend, digests);
+        let lost = plan::steps_with_lost_results(archive, backend, &find_missing)?;
+        self.add_reasons(lost);
+        Ok(())
+    }
+
+    fn add_reasons(&mut self, reasons: BTreeMap<Arc<str>, PlanReason>) {
+        for (step, reason) in reasons {
+            self.changed_inputs.entry(step).or_default().push(reason);
+        }
+    }
+
+    fn list_changed_files(
+        &mut self,
+        record: &RunRecord,
+        written: &WrittenFiles,
+    ) -> Result<(), Error> {
+        let Some(snapshot) = self.snapshot else {
+            return Ok(());
+        };
+        let mut earlier = Vec::new();
+        for root in &self.earlier_snapshots {
+            earlier.extend(self.snapshots.get(Some(*root))?);
+        }
+
+        let root = self.tree.map(|tree| tree.root());
+        self.findings.changed_files = changed_files(record, &earlier, snapshot, written, root);
+        Ok(())
+    }
+
+    fn compare_graphs(
+        &self,
+        backend: &impl RunBackend,
+        archive: &Archive,
+        [recorded, graph]: [&Graph; 2],
+    ) -> Result<GraphChanges, Error> {
+        let parameters = parameters_of(&archive.manifest.record, self.submission);
+        let outage = OnceCell::new();
+        let external = ExternalChanges {
+            parameters: changed_parameters(&parameters),
+            item_edit: &|items| {
+                item_edit(items, &parameters, backend).unwrap_or_else(|error| {
+                    outage.get_or_init(|| error);
+                    None
+                })
+            },
+            used_values: &self.used_values,
+            changed_inputs: &self.changed_inputs,
+            has_stand_ins: self.scope == InvalidationScope::NewRun,
+            output_names: &|| written_values(archive),
+        };
+
+        let changes = GraphChanges::between(recorded, graph, &external);
+        if let Some(error) = outage.get() {
+            return Err(error.clone());
+        }
+        Ok(changes)
+    }
+
     fn add(&mut self, step: &NodeRecord, task: &'a Task) -> Result<(), Error> {
         let trace = load_trace(step, self.snapshots.blobs)?.filter(Trace::is_complete);
         let root = step
@@ -271,7 +305,9 @@ impl<'a> StepReview<'a> {
         used.sees_all |= trace.is_none();
         for part in trace.iter().flat_map(|trace| trace.key.parts.keys()) {
             match part {
-                KeyPart::Value(name) => _ = used.names.insert(name.clone()),
+                KeyPart::Value(name) => {
+                    used.names.insert(name.clone());
+                }
                 KeyPart::ValueNames => used.sees_all = true,
                 _ => {}
             }
@@ -320,7 +356,7 @@ impl<'a> StepReview<'a> {
         let comparison = self.traces.compare(trace, attempt)?;
         let mut reasons: Vec<_> = comparison.changes.iter().map(file_changed).collect();
         let is_new_run = self.scope == InvalidationScope::NewRun;
-        let counts = |it: &&Doubt| is_new_run || matches!(it, Doubt::ChangedWhileRunning(_));
+        let counts = |doubt: &&Doubt| is_new_run || matches!(doubt, Doubt::ChangedWhileRunning(_));
         let doubts = trace.doubts.iter().filter(counts).take(DOUBTS_MAX);
         reasons.extend(doubts.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
         if is_new_run {
@@ -358,8 +394,10 @@ impl<'a> StepReview<'a> {
             .cache
             .as_ref()
             .is_some_and(|cache| cache.allows_network());
-        let address = trace.connections.first().filter(|_| !allows_network);
-        let network = address.map(|address| format!("the step connected to {address}"));
+        let network = match trace.connections.first() {
+            Some(address) if !allows_network => Some(format!("the step connected to {address}")),
+            _ => None,
+        };
         let compare = |tree: &dyn WorkingTree| {
             tree.changed_variables(self.submission, task, &trace.key, self.secrets)
         };
@@ -374,6 +412,15 @@ impl<'a> StepReview<'a> {
             .map(PlanReason::NotCacheable)
             .collect()
     }
+}
+
+pub(super) fn has_changed_parameters(record: &RunRecord, submission: &Submission) -> bool {
+    !changed_parameters(&parameters_of(record, submission)).is_empty()
+}
+
+fn parameters_of(record: &RunRecord, submission: &Submission) -> [BTreeMap<Arc<str>, Value>; 2] {
+    [&record.initial_parameters, &submission.parameters]
+        .map(|values| values.iter().cloned().collect())
 }
 
 fn file_changed(change: &Change) -> PlanReason {
@@ -410,7 +457,7 @@ fn changed_outputs(
 ) -> BTreeMap<Arc<str>, PlanReason> {
     let mut steps = BTreeMap::new();
     for (path, write) in written.last_writes(|write| write.has_succeeded) {
-        let is_left_on_disk = !path.is_in_project() || is_in_place && !write.is_restorable();
+        let is_left_on_disk = !path.is_in_project() || (is_in_place && !write.is_restorable());
         let differs = |now: FileState| write.state.matches(&now, None) == Some(false);
         if is_left_on_disk
             && !matches!(write.origin, WriteOrigin::Update)
@@ -460,7 +507,7 @@ fn changed_files(
             .map(|entry| &*entry.path)
         {
             let states =
-                [&**old, current].map(|it| it.get(path).map_or(FileState::Absent, state_of));
+                [&**old, current].map(|tree| tree.get(path).map_or(FileState::Absent, state_of));
             if states[0] == states[1] || states.contains(&FileState::Directory) {
                 continue;
             }
@@ -491,9 +538,7 @@ fn changed_files(
 }
 
 /// The parameters that differ between two runs. Where their data is stored does not count.
-pub(super) fn changed_parameters(
-    [old, new]: &[BTreeMap<Arc<str>, Value>; 2],
-) -> BTreeSet<Arc<str>> {
+fn changed_parameters([old, new]: &[BTreeMap<Arc<str>, Value>; 2]) -> BTreeSet<Arc<str>> {
     let differs =
         |name: &&Arc<str>| old.get(*name).map(data::identity) != new.get(*name).map(data::identity);
     old.keys()

@@ -14,7 +14,8 @@ use changes::InvalidationScope;
 use dagmar_api::{Cancellation, RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
 use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
+use dagmar_common::graph::Graph;
+use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::watch::WatchDetail;
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
 use dagmar_common::step_path::format_step_path;
@@ -124,55 +125,16 @@ impl NextGeneration {
         } = request;
         let record = &archive.manifest.record;
         reproduce::check_not_reproduction(record)?;
-        let is_original = matches!(source, RetrySource::Original);
-        let mut deployment = next_deployment(record, &source)?;
-        let (mut submission, scope) = match source {
-            RetrySource::Latest(_) => {
-                let recorded = deployment
-                    .as_ref()
-                    .ok_or_else(|| not_deployed_error(&run))?;
-                let latest = backend.latest_version(record, recorded)?;
-                deployment.clone_from(&latest.context.deployment);
-                let keeps_results = keep_successful || selection.named().is_some();
-                let scope = if keeps_results {
-                    InvalidationScope::Definitions
-                } else {
-                    InvalidationScope::DefinitionsAndInputs
-                };
-                (latest, scope)
-            }
-            RetrySource::Current(current) if keep_successful || selection.named().is_some() => {
-                (*current, InvalidationScope::Definitions)
-            }
-            RetrySource::Current(current) => (*current, InvalidationScope::DefinitionsAndInputs),
-            RetrySource::Recorded | RetrySource::Original => {
-                let mut recorded =
-                    Submission::from_record(record.clone(), archive.graph()?, request);
-                reproduce::use_recorded_code(backend, &run, &mut recorded.context, is_original)?;
-                (recorded, InvalidationScope::Definitions)
-            }
-        };
 
-        submission.request = request;
-        submission.run = run;
-        submission.is_id_generated = false;
-        submission.tag.clone_from(&record.tag);
+        let scope = invalidation_scope(&source, keep_successful || selection.named().is_some());
+        let mut submission = next_submission(backend, archive, source, run, request)?;
         submission.context.submitter = submitter;
         submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
-        submission.context.deployment = deployment;
         check_same_partition(&submission.context, record)?;
         inherit(&mut submission.context, record);
 
         let recorded = archive.run_log()?.decode_graph()?;
-        let mut graph = submission.decode_graph()?;
-        if recorded.sections.len() > graph.sections.len() {
-            // Keeps the sections that steps have written, and with them their results.
-            let extended = recorded.with_descriptions_of(&graph);
-            if extended.extends_graph(&graph) {
-                submission.graph = dagmar_common::graph::encode(&extended).into();
-                graph = extended;
-            }
-        }
+        let graph = keep_written_sections(&mut submission, &recorded)?;
 
         let (changes, findings) = changes::find(
             backend,
@@ -185,31 +147,26 @@ impl NextGeneration {
         let marks = plan::marked_steps(&graph, mark, &submission)?;
         let planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
         let steps = plan::build(archive, planner)?;
-        if let Some(outdated) = steps.outdated_step().filter(|_| !keep_successful) {
+        if !keep_successful && let Some(outdated) = steps.outdated_step() {
             return Err(plan::outdated_error(&submission.run, outdated));
         }
 
         let plan = ReusePlan { steps, findings };
         if plan.steps.is_empty()
             && recorded == graph
-            && changes::changed_parameters(
-                &[&record.initial_parameters, &submission.parameters]
-                    .map(|values| values.iter().cloned().collect()),
-            )
-            .is_empty()
+            && !changes::has_changed_parameters(record, &submission)
         {
             return Err(plan::nothing_to_run_error(record, &plan));
         }
 
         plan::check_results_exist(backend, &submission.run, &plan.steps)?;
         let is_fresh = submission.context.fresh_directory.is_some();
-        if let Some(tree) = backend.working_tree().filter(|_| !is_fresh) {
+        if !is_fresh && let Some(tree) = backend.working_tree() {
             tree.check_restore(archive, &submission, &plan.steps, &plan.findings.written)?;
         }
 
-        let generation = record.generation + 1;
         Ok(NextGeneration {
-            generation,
+            generation: record.generation + 1,
             submission,
             plan,
         })
@@ -221,6 +178,67 @@ impl NextGeneration {
             ..plan::describe(&self.plan, listing)
         }
     }
+}
+
+fn invalidation_scope(source: &RetrySource, keeps_results: bool) -> InvalidationScope {
+    match source {
+        RetrySource::Current(_) | RetrySource::Latest(_) if !keeps_results => {
+            InvalidationScope::DefinitionsAndInputs
+        }
+        _ => InvalidationScope::Definitions,
+    }
+}
+
+/// A submission of the pipeline and the code of `source`, under the id and the tag of the run.
+fn next_submission(
+    backend: &impl RunBackend,
+    archive: &Archive,
+    source: RetrySource,
+    run: RunId,
+    request: RequestId,
+) -> Result<Submission, Error> {
+    let record = &archive.manifest.record;
+    let is_original = matches!(source, RetrySource::Original);
+    let mut deployment = next_deployment(record, &source)?;
+    let mut submission = match source {
+        RetrySource::Latest(_) => {
+            let recorded = deployment
+                .as_ref()
+                .ok_or_else(|| not_deployed_error(&run))?;
+            let latest = backend.latest_version(record, recorded)?;
+            deployment.clone_from(&latest.context.deployment);
+            latest
+        }
+        RetrySource::Current(current) => *current,
+        RetrySource::Recorded | RetrySource::Original => {
+            let mut recorded = Submission::from_record(record.clone(), archive.graph()?, request);
+            reproduce::use_recorded_code(backend, &run, &mut recorded.context, is_original)?;
+            recorded
+        }
+    };
+
+    submission.request = request;
+    submission.run = run;
+    submission.is_id_generated = false;
+    submission.tag.clone_from(&record.tag);
+    submission.context.deployment = deployment;
+    Ok(submission)
+}
+
+/// Keeps the sections that steps have written, and with them their results. Returns the graph that
+/// the submission then has.
+fn keep_written_sections(submission: &mut Submission, recorded: &Graph) -> Result<Graph, Error> {
+    let graph = submission.decode_graph()?;
+    if recorded.sections.len() <= graph.sections.len() {
+        return Ok(graph);
+    }
+
+    let extended = recorded.with_descriptions_of(&graph);
+    if !extended.extends_graph(&graph) {
+        return Ok(graph);
+    }
+    submission.graph = dagmar_common::graph::encode(&extended).into();
+    Ok(extended)
 }
 
 /// The deployment of the next generation, which belongs to a backfill only if that has started it.
@@ -344,7 +362,8 @@ pub fn end_paused(
     backend.with_run(run, |access| {
         let changes = access.watch(run, WatchDetail::Steps)?;
         access.cancel_without_finalizers(run, request, &Cancellation::automatic(&reason))?;
-        changes.iter().for_each(drop);
+        // The changes end when the run does.
+        for _change in changes.iter() {}
         Ok(())
     })?;
     backend

@@ -172,11 +172,11 @@ pub(crate) fn describe(plan: &ReusePlan, listing: Listing) -> v1::RunPlan {
         omitted_file_count: files.len().saturating_sub(LISTED_FILES_MAX) as u64,
         untraced_task_count: kept
             .iter()
-            .filter(|it| findings.untraced.contains(*it))
+            .filter(|step| findings.untraced.contains(*step))
             .count() as u64,
         unchecked_input: kept
             .iter()
-            .find_map(|it| findings.unchecked.get(it))
+            .find_map(|step| findings.unchecked.get(step))
             .map(ToString::to_string),
         ..Default::default()
     }
@@ -241,7 +241,7 @@ pub fn check_results_exist(
     })?;
     let results: BTreeSet<_> = lost
         .into_iter()
-        .map(|it| (&*it.step, result_name(it)))
+        .map(|result| (&*result.step, result_name(result)))
         .collect();
     if results.is_empty() {
         return Ok(());

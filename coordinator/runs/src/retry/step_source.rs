@@ -29,7 +29,8 @@ pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSo
     let directory = working_directory(task);
     let Function::Process(TaskCommand::Python(function)) = &task.function else {
         let path = without_dots(&directory.join(name));
-        let [old, new] = snapshots.map(|it| it.resolve_file(&path).map(|file| file.hash));
+        let [old, new] =
+            snapshots.map(|snapshot| snapshot.resolve_file(&path).map(|file| file.hash));
         return old != new;
     };
 

@@ -45,7 +45,11 @@ impl<'a> CurrentFiles<'a> {
     }
 
     fn snapshot_for(&self, path: &TracedPath) -> Option<&'a Tree> {
-        self.snapshot.filter(|_| path.is_in_project())
+        if path.is_in_project() {
+            self.snapshot
+        } else {
+            None
+        }
     }
 }
 
@@ -173,7 +177,7 @@ impl<'a> TraceCheck<'a> {
         };
 
         let mut comparison =
-            check.compare_all(trace.inputs.iter().filter(|it| !is_overwritten(it)));
+            check.compare_all(trace.inputs.iter().filter(|input| !is_overwritten(input)));
         if let Some(blob) = trace.shared_inputs {
             let shared = match self.shared.entry(blob) {
                 Occupied(known) => known.into_mut(),

@@ -145,11 +145,11 @@ impl WrittenFiles {
         let inside = following.take_while(|(other, _)| other.as_path().starts_with(path.as_path()));
         inside.flat_map(move |(other, writes)| {
             let is_exact = other == path;
-            writes.iter().map(move |it| {
+            writes.iter().map(move |write| {
                 (
-                    it,
+                    write,
                     if is_exact {
-                        &it.state
+                        &write.state
                     } else {
                         &FileState::Directory
                     },
@@ -189,7 +189,8 @@ impl WrittenFiles {
 impl FileWrite {
     /// Whether the record has enough to repeat the write.
     pub fn is_restorable(&self) -> bool {
-        let has_content = |entry: &Entry| entry.content().is_none_or(|it| it.is_available());
+        let has_content =
+            |entry: &Entry| entry.content().is_none_or(|content| content.is_available());
         match (&self.origin, &self.state) {
             (WriteOrigin::Put { entry, .. }, _) => has_content(entry),
             (WriteOrigin::Traced { stored, .. }, FileState::File { .. }) => {
@@ -227,7 +228,9 @@ pub(crate) fn without_dots(path: &Path) -> PathBuf {
     for component in path.components() {
         match component {
             Component::CurDir => {}
-            Component::ParentDir if plain.file_name().is_some() => _ = plain.pop(),
+            Component::ParentDir if plain.file_name().is_some() => {
+                plain.pop();
+            }
             other => plain.push(other),
         }
     }

@@ -98,7 +98,7 @@ pub(crate) fn get(
         task.describe(run_log, &mut response)?;
     } else if kind == StepKind::Run {
         response.child_run_id = child_run::named_in(&step.reason)
-            .map(|it| it.to_string())
+            .map(|child| child.to_string())
             .unwrap_or_default();
     } else if kind == StepKind::Approval && step.has_result_without_attempt() {
         response.approval = find_step(run_log, &path)?
@@ -145,14 +145,14 @@ fn unreached_row(
         Some(graph.section(last.section).kind(last.node))
     };
     let is_step = kind_at(path).is_some_and(|kind| !kind.is_terminal());
-    if !(is_step || is_frame(path) && graph.may_contain(path)) {
+    if !(is_step || (is_frame(path) && graph.may_contain(path))) {
         return Ok(None);
     }
 
     for (outer, key) in frame_paths(path)
         .into_iter()
         .rev()
-        .filter_map(|it| it.rsplit_once('.'))
+        .filter_map(|frame| frame.rsplit_once('.'))
     {
         let Some(NodeKind::Composite(composite)) = kind_at(outer) else {
             return Ok(None);
@@ -164,7 +164,7 @@ fn unreached_row(
         let composite = graph.composite(composite);
         let has_ended = row.status.has_ended();
         let is_counted =
-            row.frame_count > 0 && (composite.is_map() || composite.is_loop() && has_ended);
+            row.frame_count > 0 && (composite.is_map() || (composite.is_loop() && has_ended));
         if is_counted && key.parse().is_ok_and(|index: u32| index >= row.frame_count) {
             return Ok(None);
         }
@@ -200,18 +200,17 @@ fn record_of(row: TimelineRow) -> NodeRecord {
         frame_count,
         ..
     } = row;
-    let (end_index, exported, approval, wait_ended_at) = Default::default();
     NodeRecord {
         path,
         status,
         reason,
         attempts,
-        end_index,
+        end_index: None,
         outputs,
-        exported,
+        exported: Vec::new(),
         frame_count,
-        approval,
-        wait_ended_at,
+        approval: None,
+        wait_ended_at: None,
     }
 }
 
@@ -234,10 +233,8 @@ impl TaskStep<'_> {
         response.sources = sources::of_task(self, &run_log.record, complete_trace)?;
         response.environment = self.environment(&run_log.record)?;
         response.cache = self.cache();
-        if let Some(attempt) = step
-            .attempts
-            .last()
-            .filter(|_| step.status == NodeStatus::Failed)
+        if step.status == NodeStatus::Failed
+            && let Some(attempt) = step.attempts.last()
         {
             response.error_line = attempt.error_line().to_owned();
         }
@@ -258,7 +255,7 @@ impl TaskStep<'_> {
         };
         match command {
             TaskCommand::Argv(argv) => {
-                Vec::from_iter(argv.iter().map(|it| shell_quote(it))).join(" ")
+                Vec::from_iter(argv.iter().map(|argument| shell_quote(argument))).join(" ")
             }
             TaskCommand::Script { text, .. } => text.clone(),
             TaskCommand::Python(function) => function.path.clone(),

@@ -68,9 +68,10 @@ pub(super) fn of_task(
         // Links are not followed, because they can lead to credential files.
         let mut versions = [&snapshot, &edited]
             .into_iter()
-            .filter_map(|it| it.get(path)?.content());
-        let content = versions
-            .find(|it| trace.is_none_or(|trace| read_hash(trace, path) == Some(it.hash)))?;
+            .filter_map(|tree| tree.get(path)?.content());
+        let content = versions.find(|content| {
+            trace.is_none_or(|trace| read_hash(trace, path) == Some(content.hash))
+        })?;
         (!credentials.contains(path) && !is_private_state(path)).then_some((path, content))
     });
     let mut sources = Vec::new();
@@ -220,7 +221,7 @@ mod tests {
             is_executable: false,
             location,
         };
-        let files = ["old/steps.py", "src/steps.py"].map(|it| Entry::file(it, content.clone()));
+        let files = ["old/steps.py", "src/steps.py"].map(|path| Entry::file(path, content.clone()));
         let snapshot = Tree::new(files.into()).unwrap();
         let mut task = Task::default();
         assert_eq!(module_path(&task, "steps", &snapshot, None), None);

@@ -101,7 +101,8 @@ fn expired_forged_and_foreign_tokens_are_refused() {
         id: TokenId(7),
         expires_at: NOW,
     };
-    let [text, foreign] = [&ours, &theirs].map(|it| it.issue_join_token(Role::Viewer, token));
+    let [text, foreign] =
+        [&ours, &theirs].map(|authority| authority.issue_join_token(Role::Viewer, token));
     let verify = |text: &str, now| {
         ours.tokens
             .verify_join_token(text, now)

@@ -74,7 +74,11 @@ impl TokenIssuer {
     }
 
     fn verify(&self, prefix: &str, text: &str) -> Option<NewToken> {
-        let (claims, tag) = text.rsplit_once('.').filter(|_| text.starts_with(prefix))?;
+        if !text.starts_with(prefix) {
+            return None;
+        }
+
+        let (claims, tag) = text.rsplit_once('.')?;
         hmac::verify(&self.secret, claims.as_bytes(), &Digest::from_hex(tag)?.0).ok()?;
         let mut parts = claims.rsplit('.');
         let expires_at = WallTime(parts.next()?.parse().ok()?);

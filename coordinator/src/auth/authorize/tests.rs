@@ -180,55 +180,59 @@ async fn anonymous_callers_cannot_exhaust_memory() {
 
 #[tokio::test]
 async fn a_new_token_works_before_the_follower_has_applied_it() {
-    let it = Follower::new(true);
-    it.authorizer.members.catch_up().await.unwrap();
-    let token = it.invite("grafana", Role::Viewer.default_scope());
-    it.admit(with_token(LIST, &token)).await.unwrap();
-    it.assert_refuses(
-        with_token(SUBMIT, &token),
-        "grafana needs the role submitter",
-    )
-    .await;
-    it.assert_refuses(
-        with_token("/metrics", &token),
-        "viewer in the whole cluster",
-    )
-    .await;
+    let follower = Follower::new(true);
+    follower.authorizer.members.catch_up().await.unwrap();
+    let token = follower.invite("grafana", Role::Viewer.default_scope());
+    follower.admit(with_token(LIST, &token)).await.unwrap();
+    follower
+        .assert_refuses(
+            with_token(SUBMIT, &token),
+            "grafana needs the role submitter",
+        )
+        .await;
+    follower
+        .assert_refuses(
+            with_token("/metrics", &token),
+            "viewer in the whole cluster",
+        )
+        .await;
     let malformed = with_token(LIST, &token).header(NAMESPACE_HEADER, "..");
     let mut malformed = malformed.body(HttpBody::empty()).unwrap();
-    assert!(it.authorizer.admit(&mut malformed).await.is_err());
+    assert!(follower.authorizer.admit(&mut malformed).await.is_err());
     assert_eq!(
         Caller::of(malformed.extensions()).submitter().name,
         "grafana"
     );
 
     let forged = token.replace("viewer", "admin");
-    it.assert_refuses(with_token("/metrics", &forged), "not a valid API token")
+    follower
+        .assert_refuses(with_token("/metrics", &forged), "not a valid API token")
         .await;
 }
 
 #[tokio::test]
 async fn without_a_leader_only_metrics_are_served_and_not_to_the_revoked() {
-    let it = Follower::new(false);
-    let [anna, bob] = ["anna", "bob"].map(|name| it.invite(name, NamespaceSet::All));
-    it.revoke("bob");
-    it.admit(with_token("/metrics", &anna)).await.unwrap();
+    let follower = Follower::new(false);
+    let [anna, bob] = ["anna", "bob"].map(|name| follower.invite(name, NamespaceSet::All));
+    follower.revoke("bob");
+    follower.admit(with_token("/metrics", &anna)).await.unwrap();
     tokio::join!(
-        it.assert_refuses(with_token("/metrics", &bob), "you were removed"),
-        it.assert_refuses(with_token(LIST, &anna), "no leader"),
+        follower.assert_refuses(with_token("/metrics", &bob), "you were removed"),
+        follower.assert_refuses(with_token(LIST, &anna), "no leader"),
     );
 }
 
 #[tokio::test]
 async fn a_signed_url_needs_no_credentials_but_ends_with_its_creator() {
-    let it = Follower::new(true);
-    let token = it.invite("anna", NamespaceSet::single(ml()));
-    it.assert_refuses(
-        with_token("/artifacts/r/a.png", &token),
-        "you have no role in it",
-    )
-    .await;
-    let download = it
+    let follower = Follower::new(true);
+    let token = follower.invite("anna", NamespaceSet::single(ml()));
+    follower
+        .assert_refuses(
+            with_token("/artifacts/r/a.png", &token),
+            "you have no role in it",
+        )
+        .await;
+    let download = follower
         .admit(with_token("/artifacts/r/a.png?namespace=ml", &token))
         .await
         .unwrap();
@@ -241,7 +245,7 @@ async fn a_signed_url_needs_no_credentials_but_ends_with_its_creator() {
             namespace,
             ..Default::default()
         };
-        let url = it
+        let url = follower
             .authorizer
             .members
             .authority
@@ -252,55 +256,60 @@ async fn a_signed_url_needs_no_credentials_but_ends_with_its_creator() {
     };
 
     assert_eq!(
-        it.admit(url(clock::wall())).await.unwrap().get(),
+        follower.admit(url(clock::wall())).await.unwrap().get(),
         Some(&ml())
     );
 
-    it.assert_refuses(url(WallTime(0)), "the URL expired").await;
-    it.revoke("anna");
-    it.assert_refuses(url(clock::wall()), "you were removed")
+    follower
+        .assert_refuses(url(WallTime(0)), "the URL expired")
+        .await;
+    follower.revoke("anna");
+    follower
+        .assert_refuses(url(clock::wall()), "you were removed")
         .await;
 }
 
 #[tokio::test]
 async fn only_coordinators_call_on_behalf_of_others() {
-    let it = Follower::new(true);
-    let origin = |it: &Extensions| {
+    let follower = Follower::new(true);
+    let origin = |extensions: &Extensions| {
         (
-            Caller::of(it),
-            it.get::<Namespace>().cloned(),
-            it.get::<ClientAddress>().copied(),
+            Caller::of(extensions),
+            extensions.get::<Namespace>().cloned(),
+            extensions.get::<ClientAddress>().copied(),
         )
     };
 
     let forward = |extensions: &Extensions, role| {
-        let mut request = with_certificate(LIST, it.certificate(role, "other"));
+        let mut request = with_certificate(LIST, follower.certificate(role, "other"));
         describe_origin(extensions, request.headers_mut().unwrap());
         request
     };
 
-    let token = it.invite("anna", NamespaceSet::single(ml()));
-    let first = it
+    let token = follower.invite("anna", NamespaceSet::single(ml()));
+    let first = follower
         .admit(with_token(LIST, &token).header(NAMESPACE_HEADER, "ml"))
         .await
         .unwrap();
-    let second = it.admit(forward(&first, Role::Peer)).await.unwrap();
+    let second = follower.admit(forward(&first, Role::Peer)).await.unwrap();
     assert_eq!(origin(&second), origin(&first));
 
-    let (impostor, _, address) = origin(&it.admit(forward(&first, Role::Admin)).await.unwrap());
+    let (impostor, _, address) =
+        origin(&follower.admit(forward(&first, Role::Admin)).await.unwrap());
     assert_eq!(impostor.submitter().name, "other");
     assert_ne!(address, origin(&first).2);
 
-    it.assert_refuses(
-        forward(&Extensions::new(), Role::Peer),
-        "no certificate or token",
-    )
-    .await;
-    it.revoke("anna");
+    follower
+        .assert_refuses(
+            forward(&Extensions::new(), Role::Peer),
+            "no certificate or token",
+        )
+        .await;
+    follower.revoke("anna");
     let mut revoked = forward(&second, Role::Peer)
         .body(HttpBody::empty())
         .unwrap();
-    assert!(it.authorizer.admit(&mut revoked).await.is_err());
+    assert!(follower.authorizer.admit(&mut revoked).await.is_err());
     assert_eq!(
         Caller::of(revoked.extensions()).submitter().name,
         "anna",
@@ -310,32 +319,35 @@ async fn only_coordinators_call_on_behalf_of_others() {
 
 #[tokio::test]
 async fn the_local_token_is_valid_only_on_this_machine() {
-    let it = Follower::new(false);
+    let follower = Follower::new(false);
     let local =
         |path, token| request(path, "127.0.0.1:1", None).header(header::AUTHORIZATION, token);
-    it.admit(local(LIST, "Bearer secret")).await.unwrap();
-    it.assert_refuses(local(LIST, "Bearer secreT"), "no valid token")
+    follower.admit(local(LIST, "Bearer secret")).await.unwrap();
+    follower
+        .assert_refuses(local(LIST, "Bearer secreT"), "no valid token")
         .await;
-    it.assert_refuses(
-        local("/dagmar.v1.RunService/Drop", "Bearer secret"),
-        "unknown method",
-    )
-    .await;
-    it.assert_refuses(with_token(LIST, "secret"), "not a valid API token")
+    follower
+        .assert_refuses(
+            local("/dagmar.v1.RunService/Drop", "Bearer secret"),
+            "unknown method",
+        )
+        .await;
+    follower
+        .assert_refuses(with_token(LIST, "secret"), "not a valid API token")
         .await;
 }
 
 #[tokio::test]
 async fn a_certificate_is_valid_only_until_expiry_and_in_its_cluster() {
-    let it = Follower::new(true);
-    let admin = |name| it.certificate(Role::Admin, name);
-    it.invite("grafana", NamespaceSet::All);
-    it.commit(MemberChange::RegisterExternal {
+    let follower = Follower::new(true);
+    let admin = |name| follower.certificate(Role::Admin, name);
+    follower.invite("grafana", NamespaceSet::All);
+    follower.commit(MemberChange::RegisterExternal {
         new_id: MemberId(1),
         name: "bob".into(),
         role: Role::Viewer,
     });
-    it.revoke("bob");
+    follower.revoke("bob");
     let mut foreign = admin("anna");
     foreign.member.as_mut().unwrap().cluster = "d".into();
     for (certificate, reason) in [
@@ -351,7 +363,8 @@ async fn a_certificate_is_valid_only_until_expiry_and_in_its_cluster() {
         (admin("grafana"), "belongs to another member"),
         (admin("coordinator"), "reserved"),
     ] {
-        it.assert_refuses(with_certificate(LIST, certificate), reason)
+        follower
+            .assert_refuses(with_certificate(LIST, certificate), reason)
             .await;
     }
 
@@ -360,9 +373,10 @@ async fn a_certificate_is_valid_only_until_expiry_and_in_its_cluster() {
         not_before: WallTime(i64::MAX),
         ..admin("anna")
     };
-    it.admit(with_certificate(LIST, early)).await.unwrap();
-    let peer = it.certificate(Role::Peer, "bob");
-    it.admit(with_certificate("/dagmar.v1.PeerService/Handshake", peer))
+    follower.admit(with_certificate(LIST, early)).await.unwrap();
+    let peer = follower.certificate(Role::Peer, "bob");
+    follower
+        .admit(with_certificate("/dagmar.v1.PeerService/Handshake", peer))
         .await
         .unwrap();
 }

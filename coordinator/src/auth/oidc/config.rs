@@ -138,7 +138,7 @@ impl ProviderTable {
         if self
             .bindings
             .iter()
-            .any(|it| it.group.is_none() && it.claims.is_empty())
+            .any(|binding| binding.group.is_none() && binding.claims.is_empty())
         {
             return Err(error("every binding needs a `group` or `claims`"));
         }
@@ -150,7 +150,7 @@ impl ProviderTable {
             (Some(id), None) => {
                 let scopes = self
                     .scopes
-                    .map_or("email profile".to_owned(), |it| it.join(" "));
+                    .map_or("email profile".to_owned(), |scopes| scopes.join(" "));
                 let scope = format!("openid {scopes}").trim_end().to_owned();
                 let client = OAuthClient {
                     id,

@@ -54,7 +54,7 @@ impl UserFlows<'_> {
 
     pub async fn start_device(&self) -> Result<v1::StartDeviceLoginResponse, Error> {
         let url = self
-            .endpoint("device", |it| &it.device_authorization_endpoint)
+            .endpoint("device", |metadata| &metadata.device_authorization_endpoint)
             .await?;
         let device: DeviceAuthorization =
             self.post(url, &[("scope", &self.client.scope)]).await??;
@@ -89,7 +89,7 @@ impl UserFlows<'_> {
     /// The provider checks the redirect URI against those that are registered for the client.
     pub async fn start_browser(&self, login: &v1::StartBrowserLoginRequest) -> Result<Url, Error> {
         let mut url = self
-            .endpoint("authorization", |it| &it.authorization_endpoint)
+            .endpoint("authorization", |metadata| &metadata.authorization_endpoint)
             .await?;
         url.query_pairs_mut().extend_pairs([
             ("response_type", "code"),
@@ -117,7 +117,8 @@ impl UserFlows<'_> {
 
     async fn redeem(&self, grant: &[(&str, &str)]) -> Result<Result<Tokens, Rejection>, Error> {
         self.post(
-            self.endpoint("token", |it| &it.token_endpoint).await?,
+            self.endpoint("token", |metadata| &metadata.token_endpoint)
+                .await?,
             grant,
         )
         .await

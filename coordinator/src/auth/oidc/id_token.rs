@@ -57,7 +57,7 @@ impl<'a> UnverifiedToken<'a> {
                 .claims
                 .values("aud")
                 .iter()
-                .any(|it| it == provider.audience())
+                .any(|audience| audience == provider.audience())
     }
 
     pub fn unknown_provider_error(&self) -> Error {

@@ -128,7 +128,7 @@ impl Provider {
         let mut last = self.last_refresh.lock().await;
         if let Some(last) = last
             .as_ref()
-            .filter(|it| now < it.started_at + REFRESH_INTERVAL_MIN)
+            .filter(|refresh| now < refresh.started_at + REFRESH_INTERVAL_MIN)
         {
             return last.result.clone();
         }

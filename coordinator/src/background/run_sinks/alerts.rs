@@ -63,7 +63,9 @@ impl LocalAlerts {
                 .read(|state| state.alerts().pending_after(0))
                 .unwrap_or_default();
             let failures = self.failures().clone();
-            let is_settled = pending.iter().all(|it| failures.contains_key(&it.number));
+            let is_settled = pending
+                .iter()
+                .all(|alert| failures.contains_key(&alert.number));
             if is_settled || Instant::now() >= deadline {
                 let seconds = timeout.as_secs();
                 let silence = format!("cannot send a notification: no response within {seconds} s");
@@ -109,8 +111,8 @@ impl AlertDispatcher {
             self.queued = 0;
         }
         if alerts.last_number() > self.queued && !matches!(self.sinks.alerts, AlertMode::Disabled) {
-            for it in alerts.pending_after(self.queued) {
-                self.dispatch(term, it);
+            for pending in alerts.pending_after(self.queued) {
+                self.dispatch(term, pending);
             }
             self.queued = alerts.last_number();
         }

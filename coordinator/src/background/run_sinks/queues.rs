@@ -58,7 +58,10 @@ impl DeliveryQueues {
         let run = run.as_ref().map(RunId::as_str);
         let mut by_name = self.lock();
         let is_at_limit = by_name.len() >= QUEUES_MAX && !by_name.contains_key(&key.dedicated);
-        let name = key.shared.filter(|_| is_at_limit).unwrap_or(key.dedicated);
+        let name = match key.shared {
+            Some(shared) if is_at_limit => shared,
+            _ => key.dedicated,
+        };
         if !by_name.contains_key(&name) {
             let (sender, deliveries) = unbounded();
             let queues = self.clone();
@@ -207,7 +210,9 @@ mod tests {
             push(
                 &queues,
                 (&format!("url {number}"), Some("host")),
-                move || _ = blocked.recv(),
+                move || {
+                    let _ = blocked.recv();
+                },
             );
         }
 

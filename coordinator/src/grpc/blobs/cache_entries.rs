@@ -30,9 +30,14 @@ impl ClusterBlobs {
             let traces = entries
                 .values()
                 .flat_map(|entry| &entry.results)
-                .map(|it| it.trace);
+                .map(|result| result.trace);
             let traces = Vec::from_iter(traces.collect::<HashSet<_>>());
-            let stored: HashSet<_> = store.sizes(&traces).await?.iter().map(|it| it.0).collect();
+            let stored: HashSet<_> = store
+                .sizes(&traces)
+                .await?
+                .iter()
+                .map(|(trace, _)| *trace)
+                .collect();
             for (key, entry) in CacheEntry::prune(entries, |trace| stored.contains(&trace)) {
                 write_entry(store, key, &entry).await?;
             }

@@ -70,7 +70,8 @@ impl ClusterBlobs {
         let Some(store) = self.shared_store() else {
             return Ok(());
         };
-        let directories: BTreeSet<String> = runs.iter().map(|it| marker_dir(it.as_str())).collect();
+        let directories: BTreeSet<String> =
+            runs.iter().map(|run| marker_dir(run.as_str())).collect();
         for marker in self.all_markers()? {
             if marker
                 .rsplit_once('/')

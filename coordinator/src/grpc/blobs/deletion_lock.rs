@@ -44,7 +44,7 @@ impl ClusterBlobs {
             return Ok(guard);
         }
 
-        let mut uses = BlobUses::collect(self, |it| blobs::follow_submission(it, submission))?;
+        let mut uses = BlobUses::collect(self, |uses| blobs::follow_submission(uses, submission))?;
         let mut referenced: HashSet<Digest> = uses.whole().chain(uses.packs()).collect();
         let mut maybe_removed = HashSet::new();
         for (_, blobs) in self.recently_removed().iter() {
@@ -53,7 +53,11 @@ impl ClusterBlobs {
 
         uses.retain(|blob| maybe_removed.contains(&blob));
         let find_missing = |blobs: &[Digest]| {
-            let present: HashSet<Digest> = self.sizes(blobs)?.into_iter().map(|it| it.0).collect();
+            let present: HashSet<Digest> = self
+                .sizes(blobs)?
+                .into_iter()
+                .map(|(digest, _)| digest)
+                .collect();
             Ok(blobs
                 .iter()
                 .copied()

@@ -12,10 +12,11 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dagmar_common::ids::StreamNo;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::BootTime;
+use dagmar_coordinator_core::command::LogPosition;
 use dagmar_coordinator_core::effect::{Effect, Reply};
 use dagmar_daemon::clock;
 use dagmar_member::{HaltReason, Member, MemberOutput, StreamEvent};
-use dagmar_replica::{OutgoingMessage, RaftRole};
+use dagmar_replica::{OutgoingMessage, RaftRole, RoleState};
 use thiserror::Error;
 
 use self::counters::EndCounters;
@@ -273,9 +274,7 @@ impl<L: WorkerTransport> Driver<L> {
             access,
             disk,
             snapshots,
-            alerts,
             transport,
-            peers,
             ..
         } = &mut self.parts;
         match output {
@@ -284,23 +283,7 @@ impl<L: WorkerTransport> Driver<L> {
                 self.instruments.on_write_started(member);
                 disk.persist(persist);
             }
-            MemberOutput::Applied(entry) => {
-                access.update(member.state());
-                let effects = member.effects().len();
-                tracing::debug!(index = %entry.position.index, effects, "applied entry");
-                for effect in member.effects() {
-                    if let Effect::Event(event) = effect {
-                        self.watchers.publish(event);
-                        self.counters.count(event);
-                    }
-                }
-
-                self.instruments.on_applied(member, entry.position);
-                let role_state = member.role_state();
-                if role_state.role == RaftRole::Leader && role_state.term == entry.position.term {
-                    alerts.on_applied(role_state.term, member.state().alerts());
-                }
-            }
+            MemberOutput::Applied(entry) => self.on_applied(entry.position),
             MemberOutput::Reply { ticket, reply } => reply_to(&ticket, reply),
             MemberOutput::ReadReady(read) => read(member.state(), &|| member.running_trials()),
             MemberOutput::LocalWorkerReady { stream, session } => {
@@ -321,19 +304,7 @@ impl<L: WorkerTransport> Driver<L> {
                 tracing::info!(stream = stream.0, ?reason, "worker stream closed");
                 transport.close(stream);
             }
-            MemberOutput::PollWorkers => {
-                transport
-                    .exchange(&mut self.worker_events)
-                    .map_err(DriverError::Transport)?;
-                for (stream, event) in self.worker_events.drain(..) {
-                    tracing::debug!(
-                        stream = stream.0,
-                        kind = event.name(),
-                        "received from worker"
-                    );
-                    member.on_stream_event(stream, event);
-                }
-            }
+            MemberOutput::PollWorkers => self.poll_workers()?,
             MemberOutput::SnapshotDue(meta) => {
                 tracing::debug!(index = %meta.index, "starting snapshot");
                 snapshots.start(member.freeze(), meta);
@@ -342,15 +313,7 @@ impl<L: WorkerTransport> Driver<L> {
             MemberOutput::Halt(reason) => return Err(DriverError::Halted(reason)),
             MemberOutput::Archive { run } => self.enqueue(LeaderTask::Archive(run))?,
             MemberOutput::Decide(request) => self.enqueue(LeaderTask::Decide(request))?,
-            MemberOutput::RoleChanged(role_state) => {
-                tracing::debug!(?role_state, "role changed");
-                self.instruments
-                    .on_role_changed(role_state, peers.as_ref().map(|it| &*it.roster));
-                if role_state.role != RaftRole::Leader {
-                    transport.close_all();
-                    alerts.on_leadership_lost();
-                }
-            }
+            MemberOutput::RoleChanged(role_state) => self.on_role_changed(role_state),
             MemberOutput::ToPeer(message) => self.send(message),
             MemberOutput::Installed(meta) => {
                 access.update(member.state());
@@ -360,6 +323,56 @@ impl<L: WorkerTransport> Driver<L> {
             MemberOutput::Refused(reason) => tracing::warn!("{reason}"),
         }
         Ok(())
+    }
+
+    fn on_applied(&mut self, position: LogPosition) {
+        let DriverParts {
+            member,
+            access,
+            alerts,
+            ..
+        } = &mut self.parts;
+        access.update(member.state());
+        let effects = member.effects().len();
+        tracing::debug!(index = %position.index, effects, "applied entry");
+        for effect in member.effects() {
+            if let Effect::Event(event) = effect {
+                self.watchers.publish(event);
+                self.counters.count(event);
+            }
+        }
+
+        self.instruments.on_applied(member, position);
+        let role_state = member.role_state();
+        if role_state.role == RaftRole::Leader && role_state.term == position.term {
+            alerts.on_applied(role_state.term, member.state().alerts());
+        }
+    }
+
+    fn poll_workers(&mut self) -> Result<(), DriverError> {
+        self.parts
+            .transport
+            .exchange(&mut self.worker_events)
+            .map_err(DriverError::Transport)?;
+        for (stream, event) in self.worker_events.drain(..) {
+            tracing::debug!(
+                stream = stream.0,
+                kind = event.name(),
+                "received from worker"
+            );
+            self.parts.member.on_stream_event(stream, event);
+        }
+        Ok(())
+    }
+
+    fn on_role_changed(&mut self, role_state: RoleState) {
+        tracing::debug!(?role_state, "role changed");
+        let roster = self.parts.peers.as_ref().map(|peers| &*peers.roster);
+        self.instruments.on_role_changed(role_state, roster);
+        if role_state.role != RaftRole::Leader {
+            self.parts.transport.close_all();
+            self.parts.alerts.on_leadership_lost();
+        }
     }
 
     /// Sends a message to another member. A coordinator that is alone has nobody to send to.

@@ -13,7 +13,7 @@ use dagmar_replica::RecoveredLog;
 use dagmar_storage::{SharedStore, files};
 
 use super::PeerNetwork;
-use super::roster::{PeerHandshake, Roster};
+use super::roster::{HandshakeError, PeerHandshake, Roster};
 use crate::raft::backup;
 use crate::raft::open::{OpenError, OpenLog, random_u128};
 use crate::raft::store::LogOwner;
@@ -133,13 +133,14 @@ impl JoiningMember {
     /// Prevents a bootstrap while there is a backup to restore: the new cluster would overwrite the
     /// old backups.
     fn protect_backups(&self, step: BootstrapStep) -> BootstrapStep {
-        let store = self
-            .store
-            .as_ref()
-            .filter(|_| matches!(step, BootstrapStep::Bootstrap(_)));
-        let check = |store| self.network.runtime().block_on(backup::unrestored(store));
-        let found = match store.map(check).transpose() {
-            Ok(found) => found.flatten(),
+        let checked = match (&step, &self.store) {
+            (BootstrapStep::Bootstrap(_), Some(store)) => {
+                self.network.runtime().block_on(backup::unrestored(store))
+            }
+            _ => Ok(None),
+        };
+        let found = match checked {
+            Ok(found) => found,
             Err(error) => return BootstrapStep::Wait(format!("cannot check for backups: {error}")),
         };
         self.roster.set_unrestored_backup(found.clone());
@@ -152,7 +153,7 @@ impl JoiningMember {
 fn next_step(
     local: &PeerHandshake,
     addresses: &[Address],
-    handshakes: &[(Address, Result<PeerHandshake, String>)],
+    handshakes: &[(Address, Result<PeerHandshake, HandshakeError>)],
 ) -> BootstrapStep {
     let responses = handshakes
         .iter()
@@ -247,10 +248,11 @@ mod tests {
         let addresses: Vec<_> = (1..=responses.len())
             .map(|number| address(&format!("c{number}")))
             .collect();
+        let no_answer = || HandshakeError::Failed(Error::new(Code::Unreachable, "nobody answers"));
         let handshakes = addresses.iter().cloned().zip(
             responses
                 .iter()
-                .map(|response| response.clone().ok_or_else(|| "nobody answers".to_owned())),
+                .map(|response| response.clone().ok_or_else(no_answer)),
         );
         let handshakes: Vec<_> = handshakes.collect();
         assert_eq!(

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use super::FailureCause;
-use super::roster::{MemberReport, PeerHandshake, Roster};
+use super::roster::{HandshakeError, MemberReport, PeerHandshake, Roster};
 use crate::auth::authority::CertificateAuthority;
 
 /// The interval between handshakes, before and after this member has a cluster.
@@ -180,8 +180,7 @@ impl PeerNetwork {
                     let response = network
                         .handshake(&peer, v1::HandshakeRequest { caller })
                         .await;
-                    roster
-                        .record_handshake(&peer, response.map_err(|error| failure_message(&error)));
+                    roster.record_handshake(&peer, response.map_err(HandshakeError::from));
                 });
             }
 
@@ -258,15 +257,4 @@ fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
         members,
         report,
     })
-}
-
-fn failure_message(error: &Error) -> String {
-    match error.code {
-        Code::Forbidden => format!(
-            "{}; all coordinators must share one certificate authority: copy authority.pem and \
-             authority.key from that coordinator into --data and restart",
-            error.message
-        ),
-        _ => error.message.clone(),
-    }
 }

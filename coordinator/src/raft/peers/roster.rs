@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_client::connection::Address;
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::rule_level::LEVEL_MIN;
 use dagmar_common::time::WallTime;
@@ -18,6 +18,29 @@ use super::FailureCause;
 
 /// How long a member's fatal error is reported although the member is back, so that alerts see it.
 const FAILURE_MEMORY: Duration = Duration::from_secs(300);
+
+/// The reason why there is no handshake from an address.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum HandshakeError {
+    #[error("not contacted yet")]
+    NotContacted,
+    #[error(
+        "{0}; all coordinators must share one certificate authority: copy authority.pem and \
+         authority.key from that coordinator into --data and restart"
+    )]
+    Forbidden(Error),
+    #[error("{0}")]
+    Failed(Error),
+}
+
+impl From<Error> for HandshakeError {
+    fn from(error: Error) -> Self {
+        match error.code {
+            Code::Forbidden => HandshakeError::Forbidden(error),
+            _ => HandshakeError::Failed(error),
+        }
+    }
+}
 
 /// The status that a coordinator reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,7 +93,7 @@ struct RosterState {
     /// Since when this member leads.
     leader_since: Option<Instant>,
     /// The last response or error from each coordinator address.
-    handshakes: BTreeMap<Address, Result<PeerHandshake, String>>,
+    handshakes: BTreeMap<Address, Result<PeerHandshake, HandshakeError>>,
     addresses: BTreeMap<ReplicaId, Address>,
     /// The highest rule level that each member has reported.
     levels: BTreeMap<ReplicaId, u32>,
@@ -89,10 +112,9 @@ impl RosterState {
         self.addresses
             .entry(replica)
             .or_insert_with(|| address.clone());
-        let pending = || Err("not contacted yet".to_owned());
         self.handshakes
             .entry(address.clone())
-            .or_insert_with(pending);
+            .or_insert(Err(HandshakeError::NotContacted));
     }
 }
 
@@ -145,7 +167,7 @@ impl Roster {
         level: u32,
         addresses: Vec<Address>,
     ) -> Roster {
-        let pending = |address| (address, Err("not contacted yet".to_owned()));
+        let pending = |address| (address, Err(HandshakeError::NotContacted));
         let handshakes = addresses.into_iter().map(pending).collect();
         let state = Mutex::new(RosterState {
             handshakes,
@@ -310,7 +332,11 @@ impl Roster {
     }
 
     /// Records the response from one address.
-    pub fn record_handshake(&self, peer: &Address, response: Result<PeerHandshake, String>) {
+    pub fn record_handshake(
+        &self,
+        peer: &Address,
+        response: Result<PeerHandshake, HandshakeError>,
+    ) {
         let mut state = self.lock();
         if let Ok(handshake) = &response {
             state.addresses.insert(handshake.replica, peer.clone());
@@ -360,7 +386,7 @@ impl Roster {
     /// The address at which this process has found itself.
     pub fn local_address(&self) -> Option<Address> {
         let state = self.lock();
-        let is_local = |response: &Result<PeerHandshake, String>| {
+        let is_local = |response: &Result<PeerHandshake, HandshakeError>| {
             response
                 .as_ref()
                 .is_ok_and(|peer| peer.instance_id == self.instance_id)
@@ -373,7 +399,7 @@ impl Roster {
     }
 
     /// The last response from each address.
-    pub fn handshakes(&self) -> Vec<(Address, Result<PeerHandshake, String>)> {
+    pub fn handshakes(&self) -> Vec<(Address, Result<PeerHandshake, HandshakeError>)> {
         self.lock().handshakes.clone().into_iter().collect()
     }
 

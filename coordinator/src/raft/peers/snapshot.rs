@@ -20,13 +20,25 @@ use tonic::{Status, Streaming};
 
 use super::{PeerNetwork, ReceivedSnapshot, Roster};
 use crate::raft::replay;
-use crate::raft::store::{CHUNK_BYTES_MAX, LocalSnapshots, SnapshotStore};
+use crate::raft::store::{CHUNK_BYTES_MAX, LocalSnapshots, SnapshotStore, StoreError};
 
 /// The response channel to the sender of a snapshot.
 pub type ResponseSender = mpsc::Sender<Result<v1::InstallSnapshotResponse, Status>>;
 
 /// Chunks that are read ahead of the network.
 const CHUNKS_AHEAD_MAX: usize = 4;
+
+#[derive(Debug, thiserror::Error)]
+enum SendChunksError {
+    #[error("the receiver disconnected")]
+    Disconnected,
+    #[error("the cluster has no id")]
+    NoClusterId,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
 
 /// An outgoing snapshot transfer.
 pub struct SnapshotTransfer {
@@ -74,7 +86,7 @@ impl SnapshotTransfer {
         let stored = next().await;
         read.await
             .map_err(|error| read_error(error.to_string()))?
-            .map_err(read_error)?;
+            .map_err(|error| read_error(error.to_string()))?;
         stored.map(|_| ())
     }
 
@@ -84,7 +96,7 @@ impl SnapshotTransfer {
         self,
         received: u32,
         requests: &mpsc::Sender<v1::InstallSnapshotRequest>,
-    ) -> Result<(), String> {
+    ) -> Result<(), SendChunksError> {
         let send = |chunk: &[u8], is_last| {
             let request = v1::InstallSnapshotRequest {
                 chunk: chunk.to_vec(),
@@ -93,12 +105,12 @@ impl SnapshotTransfer {
             };
             requests
                 .blocking_send(request)
-                .map_err(|_| "the receiver disconnected".to_owned())
+                .map_err(|_| SendChunksError::Disconnected)
         };
 
         let mut to_skip = received;
         let mut visit = |chunk: &[u8]| match to_skip {
-            0 => send(chunk, false),
+            0 => send(chunk, false).map_err(io::Error::other),
             _ => {
                 to_skip -= 1;
                 Ok(())
@@ -108,16 +120,11 @@ impl SnapshotTransfer {
         if self.meta.index == BOOTSTRAP.0 {
             // A new cluster starts with an empty state, which has no snapshot file.
             let mut state = State::new();
-            let mut visit = |chunk: &[u8]| visit(chunk).map_err(io::Error::other);
-            state
-                .freeze()
-                .write(&mut visit)
-                .map_err(|error| error.to_string())?;
+            state.freeze().write(&mut visit)?;
         } else {
-            let cluster = cluster_of(&self.header).ok_or("the cluster has no id")?;
+            let cluster = cluster_of(&self.header).ok_or(SendChunksError::NoClusterId)?;
             let snapshots = LocalSnapshots::new(&self.log_dir, cluster);
-            let loaded = snapshots.load(&self.meta, &mut visit);
-            loaded.map_err(|error| error.to_string())?;
+            snapshots.load(&self.meta, &mut visit)?;
         }
         send(&[], true)
     }

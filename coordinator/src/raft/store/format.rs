@@ -78,9 +78,10 @@ pub(super) trait StoredRecord: Sized {
 
         let mut reader = Reader(body);
         // A valid envelope with an invalid body: the format changed without a version bump.
-        Self::read(&mut reader)
-            .filter(|_| reader.0.is_empty())
-            .ok_or(EnvelopeError::BadMagic)
+        match Self::read(&mut reader) {
+            Some(record) if reader.0.is_empty() => Ok(record),
+            _ => Err(EnvelopeError::BadMagic),
+        }
     }
 }
 

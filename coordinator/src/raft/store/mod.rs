@@ -12,6 +12,7 @@ mod log;
 mod snapshots;
 mod watermark;
 
+use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -51,7 +52,7 @@ pub trait SnapshotStore: Send {
     fn load(
         &self,
         meta: &SnapshotMeta,
-        visit: &mut dyn FnMut(&[u8]) -> Result<(), String>,
+        visit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<(), StoreError>;
 
     /// Lists the retained snapshots, the oldest first.

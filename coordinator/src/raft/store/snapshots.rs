@@ -296,7 +296,7 @@ impl SnapshotStore for LocalSnapshots {
     fn load(
         &self,
         meta: &SnapshotMeta,
-        visit: &mut dyn FnMut(&[u8]) -> Result<(), String>,
+        visit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<(), StoreError> {
         let path = self.file(meta);
         let file = File::open(&path).map_err(StoreError::io("open", &path))?;
@@ -316,7 +316,7 @@ impl SnapshotStore for LocalSnapshots {
 /// Reads the chunks of a snapshot file at any path. They are valid only if this returns `Ok`.
 pub fn read_file(
     path: &Path,
-    visit: &mut dyn FnMut(&[u8]) -> Result<(), String>,
+    visit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
 ) -> Result<(), StoreError> {
     let file = File::open(path).map_err(StoreError::io("open", path))?;
     let (footer, chunks_end) = read_footer(&file, path)?;
@@ -328,7 +328,7 @@ fn read_chunks(
     path: &Path,
     footer: SnapshotFooter,
     chunks_end: u64,
-    visit: &mut dyn FnMut(&[u8]) -> Result<(), String>,
+    visit: &mut dyn FnMut(&[u8]) -> io::Result<()>,
 ) -> Result<(), StoreError> {
     let mut actual = SnapshotFooter {
         chunks: 0,
@@ -343,7 +343,7 @@ fn read_chunks(
         let chunk = format::open_chunk(number, &sealed)
             .map_err(|error| StoreError::decode(path, &format!("chunk {number}"), error))?;
         add_chunk(&mut actual, chunk);
-        visit(chunk).map_err(|reason| StoreError::corrupt(path, reason))?;
+        visit(chunk).map_err(|error| StoreError::corrupt(path, error.to_string()))?;
     }
 
     if actual != footer || file.limit() != 0 {
@@ -365,10 +365,10 @@ fn read_footer(file: &File, path: &Path) -> Result<(SnapshotFooter, u64), StoreE
     file.read_exact_at(&mut trailer, trailer_offset)
         .map_err(io)?;
     let footer_bytes = u64::from_le_bytes(trailer);
-    let start = trailer_offset
-        .checked_sub(footer_bytes)
-        .filter(|_| footer_bytes <= FOOTER_BYTES_MAX);
-    let start = start.ok_or_else(|| StoreError::corrupt(path, "the footer is corrupt"))?;
+    let start = match trailer_offset.checked_sub(footer_bytes) {
+        Some(start) if footer_bytes <= FOOTER_BYTES_MAX => start,
+        _ => return Err(StoreError::corrupt(path, "the footer is corrupt")),
+    };
     let mut sealed = vec![0; footer_bytes as usize];
     file.read_exact_at(&mut sealed, start).map_err(io)?;
     let footer =

@@ -10,7 +10,7 @@ fn execute(project: &TestProject, arguments: &[&str]) -> CommandOutput {
     let workflow = project.read("workflow.yaml");
     let is_hash = |word: &&str| word.len() == 64;
     let plan = workflow
-        .split(|it: char| !it.is_ascii_hexdigit())
+        .split(|character: char| !character.is_ascii_hexdigit())
         .find(is_hash);
     let store = format!("file://{}", project.path(".store").display());
     let run = [
@@ -184,7 +184,7 @@ fn plugins_run_in_the_containers_of_an_exported_run() {
     let services = plugins::example_file("services.yaml");
     let services: Vec<_> = services
         .lines()
-        .filter(|it| !it.starts_with("executor"))
+        .filter(|line| !line.starts_with("executor"))
         .collect();
 
     // The directory of a container is gone when it ends.

@@ -116,7 +116,9 @@ fn active_jobs(listing: &Json) -> ActiveJobs {
     let has_ended = |job: &Json| {
         let mut conditions = job["status"]["conditions"].as_array().into_iter().flatten();
         let final_types = ["Complete", "Failed"].map(Json::from);
-        conditions.any(|it| final_types.contains(&it["type"]) && it["status"] == "True")
+        conditions.any(|condition| {
+            final_types.contains(&condition["type"]) && condition["status"] == "True"
+        })
     };
     let jobs = listing["items"]
         .as_array()

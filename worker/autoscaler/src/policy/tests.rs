@@ -55,7 +55,7 @@ impl Harness {
         self.review = self.policy.review(self.now, &self.observed);
         self.observed
             .jobs
-            .retain(|job, _| self.review.stuck_jobs.iter().all(|it| it.0 != *job));
+            .retain(|job, _| self.review.stuck_jobs.iter().all(|stuck| stuck.0 != *job));
         self.suffix += 100;
         self.requested.clear();
         self.policy
@@ -189,8 +189,8 @@ fn jobs_that_can_never_start_free_their_slots() {
     assert_eq!(harness.poll(&demand), [9, 9]);
 
     let reason = "PartitionNodeLimit".to_owned();
-    for it in harness.observed.jobs.values_mut() {
-        *it = Some(reason.clone());
+    for pending_reason in harness.observed.jobs.values_mut() {
+        *pending_reason = Some(reason.clone());
     }
     let cancelled: Vec<_> = harness.observed.jobs.clone().into_iter().collect();
     assert_eq!(harness.poll(&demand), [1], "the other class backs off");

@@ -59,9 +59,12 @@ impl Agent {
             .stream
             .as_mut()
             .filter(|stream| stream.is_established());
-        let Some(stream) = stream.filter(|_| next_check <= now) else {
+        let Some(stream) = stream else {
             return;
         };
+        if now < next_check {
+            return;
+        }
 
         let leased = leased_functions(&self.fences);
         for (function, check_at) in self.residents.0.iter_mut().filter(|(_, at)| **at <= now) {

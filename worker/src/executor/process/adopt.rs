@@ -1,6 +1,6 @@
 //! Adoption: a new daemon takes over the running trials of its predecessor.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use crate::executor::listener::Listener;
 use crate::executor::trials::{RunningTrial, Shared, TrialReport, Trials};
 use crate::logs::metrics::MetricFile;
 use crate::logs::segments::LogStore;
-use crate::stages::{Attempts, Stages, Workspace, returns_data, task_directory};
+use crate::stages::{Stages, Workspace, returns_data, task_directory};
 use crate::supervisor::{AdoptableSupervisor, SupervisorClient};
-use crate::task::environment::ScopeKey;
+use crate::task::environment::{Environments, ScopeKey};
 use crate::task::warm_start::ColdSteps;
 use crate::task::{exported_variables, secrets};
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedProcess, TrialRecords};
@@ -78,23 +78,8 @@ fn adopt(
     add_started(&mut leftovers.open, &adoptable.tasks);
     let path = config.root.join(journal::FILE);
     let mut starts = journal::read(&path)?;
-    let listed: BTreeMap<Fence, ExitCause> = adoptable
-        .tasks
-        .iter()
-        .map(|task| (Fence(task.fence), task.cause))
-        .collect();
-    let open = leftovers
-        .open
-        .iter()
-        .filter(|(_, trial)| trial.outcome.is_none());
-    let adopted: BTreeMap<Fence, ExitCause> = open
-        .map(|(fence, _)| {
-            (
-                *fence,
-                listed.get(fence).copied().unwrap_or(ExitCause::Natural),
-            )
-        })
-        .collect();
+    let listed = stop_causes(&adoptable.tasks);
+    let adopted = unfinished_trials(&leftovers.open, &listed);
     starts.retain(|fence, _| adopted.contains_key(fence));
     info!(
         trials = adopted.len(),
@@ -104,45 +89,30 @@ fn adopt(
     let mut hello = RequestBatch::default();
     let python = config.install_python()?;
     let environments = config.environments(&python, &mut hello);
+    let gpus = restore_gpus(config, &starts);
     let mut running = HashMap::new();
-    let mut gpus = GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone());
-    for (fence, entry) in starts.iter() {
-        gpus.restore(*fence, entry.gpus.clone());
-    }
-
-    gpus.update_claims();
-    for fence in adopted.keys() {
-        let trial = &leftovers.open[fence];
-        let entry = starts.get(fence);
+    for &fence in adopted.keys() {
+        let trial = &leftovers.open[&fence];
+        let entry = starts.get(&fence);
         if entry.is_none() {
             warn!("killing the step with lease {fence}: its start is not in the journal");
             hello.push(&Request::Kill { fence: fence.0 });
         }
-
-        let output = environments.output_path(trial.trial.run, *fence);
-        let run = entry.map(|entry| entry.start.name.run_id.clone());
-        let workspace = match entry.and_then(|entry| Some((&entry.start, entry.pool?))) {
-            Some((start, pool)) => Some(stages.adopt_resident(start, pool)),
-            None => stages.adopt_workspace(*fence, run),
-        };
-        let started = trial.process.as_ref().map(wall_start_time);
-        let pid = trial.process.map(|process| process.pid);
-        let mut restored = restore_running(config, *fence, entry, pid, output, workspace);
-        if let Some(at) = started {
-            restored.set_started(at, config.limits.is_some());
-        }
-        running.insert(*fence, restored);
+        let restored = adopt_trial(config, stages, &environments, fence, trial, entry);
+        running.insert(fence, restored);
+    }
+    if !running.is_empty()
+        && let Some(attempts) = &config.attempts
+    {
+        attempts.resume_serving();
     }
 
-    if !running.is_empty() {
-        config.attempts.iter().for_each(Attempts::resume_serving);
-    }
-    let first = starts
-        .values()
-        .map(|entry| entry.segment)
-        .min()
-        .unwrap_or(u32::MAX);
-    logs.resume(&adopted.keys().copied().collect(), first)?;
+    let first_segment = starts.values().map(|entry| entry.segment).min();
+    let fences: BTreeSet<Fence> = adopted.keys().copied().collect();
+    logs.resume(&fences, first_segment.unwrap_or(u32::MAX))?;
+
+    let mut unconfirmed = fences;
+    unconfirmed.retain(|fence| !listed.contains_key(fence));
     let records = config.root.join(trial_records::FILE);
     let trials = Trials {
         running,
@@ -150,11 +120,7 @@ fn adopt(
         records: TrialRecords::resume(&records, adoptable.mark(), leftovers.open.clone())?,
         gpus,
         journal: Journal::create(&path, starts)?,
-        unconfirmed: adopted
-            .keys()
-            .copied()
-            .filter(|fence| !listed.contains_key(fence))
-            .collect(),
+        unconfirmed,
         workspaces: HashMap::new(),
         cold_steps: ColdSteps::default(),
         released_pools: HashMap::new(),
@@ -173,6 +139,60 @@ fn adopt(
         is_adopted: true,
         ..runner
     })
+}
+
+fn stop_causes(tasks: &[ListedTask]) -> BTreeMap<Fence, ExitCause> {
+    tasks
+        .iter()
+        .map(|task| (Fence(task.fence), task.cause))
+        .collect()
+}
+
+/// The trials without an outcome, each with the cause for which it is being stopped.
+fn unfinished_trials(
+    open: &BTreeMap<Fence, OpenTrial>,
+    listed: &BTreeMap<Fence, ExitCause>,
+) -> BTreeMap<Fence, ExitCause> {
+    open.iter()
+        .filter(|(_, trial)| trial.outcome.is_none())
+        .map(|(fence, _)| {
+            let cause = listed.get(fence).copied().unwrap_or(ExitCause::Natural);
+            (*fence, cause)
+        })
+        .collect()
+}
+
+fn restore_gpus(config: &ExecutorConfig, starts: &BTreeMap<Fence, JournalEntry>) -> GpuAllocator {
+    let mut gpus = GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone());
+    for (fence, entry) in starts {
+        gpus.restore(*fence, entry.gpus.clone());
+    }
+    gpus.update_claims();
+    gpus
+}
+
+fn adopt_trial(
+    config: &ExecutorConfig,
+    stages: &Stages,
+    environments: &Environments,
+    fence: Fence,
+    trial: &OpenTrial,
+    entry: Option<&JournalEntry>,
+) -> RunningTrial {
+    let output = environments.output_path(trial.trial.run, fence);
+    let run = entry.map(|entry| entry.start.name.run_id.clone());
+    let workspace = match entry.and_then(|entry| Some((&entry.start, entry.pool?))) {
+        Some((start, pool)) => Some(stages.adopt_resident(start, pool)),
+        None => stages.adopt_workspace(fence, run),
+    };
+
+    let started_at = trial.process.as_ref().map(wall_start_time);
+    let pid = trial.process.map(|process| process.pid);
+    let mut restored = restore_running(config, fence, entry, pid, output, workspace);
+    if let Some(at) = started_at {
+        restored.set_started(at, config.limits.is_some());
+    }
+    restored
 }
 
 /// Adds the processes whose start the earlier daemon did not see.
@@ -220,14 +240,15 @@ pub(in crate::executor) fn restore_running(
         .attempts
         .as_ref()
         .zip(start)
-        .map(|(all, start)| all.adopt(start));
+        .map(|(attempts, start)| attempts.adopt(start));
     RunningTrial {
         metrics: Arc::new(MetricFile::new(fence, &output, masks.clone())),
         key: ScopeKey::default(),
         output,
-        parameters: start
-            .filter(|_| collects_exports)
-            .map(|start| given_parameters(start, attempt.as_deref())),
+        parameters: match start {
+            Some(start) if collects_exports => Some(given_parameters(start, attempt.as_deref())),
+            _ => None,
+        },
         masks,
         returns: start
             .map(|start| start.task.returns.clone())
@@ -255,7 +276,7 @@ pub(in crate::executor) fn restore_running(
             .homes
             .as_ref()
             .zip(start)
-            .and_then(|(all, it)| all.acquire(it.name.run).ok()),
+            .and_then(|(homes, start)| homes.acquire(start.name.run).ok()),
     }
 }
 

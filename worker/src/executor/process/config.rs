@@ -132,7 +132,7 @@ impl ExecutorConfig {
             .gpus
             .default_visible
             .iter()
-            .map(|it| (VISIBLE_GPUS.into(), it.into()));
+            .map(|devices| (VISIBLE_GPUS.into(), devices.into()));
         self.environment.iter().cloned().chain(gpus).collect()
     }
 

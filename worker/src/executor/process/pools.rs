@@ -27,13 +27,13 @@ impl TrialRunner {
     pub fn admit(&self, start: StartTrial, stages: &Stages) -> Option<Admitted> {
         let task = start.task.clone();
         // A debugger's terminal belongs to one attempt.
-        match resident_function(&task).filter(|_| self.terminal.is_none()) {
-            None => Some(Admitted::Fresh(start)),
-            Some(function) => {
-                let assignment = self.residents().admit(start, stages, function);
-                assignment.map(Admitted::Resident)
-            }
+        if let Some(function) = resident_function(&task)
+            && self.terminal.is_none()
+        {
+            let assignment = self.residents().admit(start, stages, function);
+            return assignment.map(Admitted::Resident);
         }
+        Some(Admitted::Fresh(start))
     }
 
     /// Removes a trial that waits for a resident process; false if it does not.
@@ -108,7 +108,7 @@ impl TrialRunner {
         let running = trials
             .running
             .iter()
-            .map(|(fence, it)| (*fence, &*it.task_and_dir.0));
+            .map(|(fence, trial)| (*fence, &*trial.task_and_dir.0));
         residents.make_room((fence, task), running);
         trials.release_pools(residents.take_released());
         match residents.pool_of(fence) {

@@ -1,6 +1,6 @@
 //! Trials that the supervisor is not asked to start.
 
-use std::io;
+use std::{fmt, io};
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::Outcome;
@@ -25,9 +25,7 @@ impl StartRefusal {
     /// The parameters cannot be written. `InvalidData` means that one of them is lost.
     pub fn parameters_failed(fence: Fence, error: &io::Error) -> StartRefusal {
         match error.kind() {
-            io::ErrorKind::InvalidData => {
-                StartRefusal::permanent(fence, &error.to_string(), Errno::IO)
-            }
+            io::ErrorKind::InvalidData => StartRefusal::permanent(fence, error, Errno::IO),
             _ => StartRefusal::write_failed("the parameter files", error),
         }
     }
@@ -43,7 +41,7 @@ impl StartRefusal {
         }
     }
 
-    pub fn permanent(fence: Fence, reason: &str, errno: Errno) -> StartRefusal {
+    pub fn permanent(fence: Fence, reason: impl fmt::Display, errno: Errno) -> StartRefusal {
         let text = format!("cannot start this step: {reason}");
         StartRefusal::Failed(Box::new(spawn_failure_outcome(
             fence,

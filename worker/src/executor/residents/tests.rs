@@ -21,7 +21,7 @@ fn trial(fence: u64, path: &str, amounts: &[(&str, u64)]) -> (StartTrial, Python
     task.function = Function::Process(TaskCommand::Python(function.clone()));
     task.placement.amounts = amounts
         .iter()
-        .map(|(name, it)| (name.to_string(), *it))
+        .map(|(name, amount)| (name.to_string(), *amount))
         .collect();
     (start, function)
 }
@@ -72,7 +72,8 @@ impl Worker {
 #[test]
 fn a_waiting_trial_gets_the_process_that_is_free_first() {
     let mut worker = Worker::new();
-    let [slow, fast, third, fourth] = [1, 2, 3, 4].map(|it| worker.admit(it, "f", &[(MEMORY, 1)]));
+    let [slow, fast, third, fourth] =
+        [1, 2, 3, 4].map(|fence| worker.admit(fence, "f", &[(MEMORY, 1)]));
     assert!(slow.is_some() && slow != fast);
     assert_eq!((third, fourth), (None, None));
     assert!(worker.residents.withdraw(Fence(3)));
@@ -111,7 +112,7 @@ fn idle_groups_are_limited() {
     let mut worker = Worker::new();
     let fences = 0..=IDLE_RESIDENT_GROUPS_MAX as u64;
     let pools: Vec<u64> = fences
-        .map(|it| worker.run(it, &format!("f{it}"), &[]))
+        .map(|fence| worker.run(fence, &format!("f{fence}"), &[]))
         .collect();
     assert_eq!(worker.released(), pools[..1]);
 }

@@ -45,7 +45,8 @@ impl MountedFiles {
                 .min_depth(1)
                 .into_iter()
                 .filter_entry(|entry| {
-                    entry.file_name() != BYTECODE_DIR && !hidden.iter().any(|it| it == entry.path())
+                    entry.file_name() != BYTECODE_DIR
+                        && !hidden.iter().any(|path| path == entry.path())
                 });
             let root = ScannedFile {
                 state: FileState::Directory,
@@ -108,7 +109,7 @@ impl MountedFiles {
             }
             let is_directory = old
                 .or(new)
-                .is_some_and(|it| it.state == FileState::Directory);
+                .is_some_and(|scanned| scanned.state == FileState::Directory);
             if let Some((parent, name)) = split(path, is_directory) {
                 let listing = listings.entry(parent).or_default();
                 if is_output {
@@ -122,7 +123,9 @@ impl MountedFiles {
             if is_directory {
                 listings.entry(path.clone()).or_default().may_be_absent = is_output;
             }
-            if let Some(old) = old.filter(|_| !is_output) {
+            if let Some(old) = old
+                && !is_output
+            {
                 if old.state != state {
                     observed.doubts.push(Doubt::ModifiedInput(path.clone()));
                 }

@@ -57,14 +57,15 @@ impl<'a> SecretFiles<'a> {
     pub fn new(trial: &'a Trial<'a>, masks: Option<&'a Masks>) -> Self {
         let secrets = &trial.start.task.secrets;
         let others = secrets.other_sources.iter().map(|(source, _)| source);
-        let names = std::iter::once(&secrets.source)
-            .chain(others)
-            .filter_map(|it| match it {
-                SecretSource::Dotenv { file: name } | SecretSource::Files { folder: name } => {
-                    Some(name)
-                }
-                _ => None,
-            });
+        let names =
+            std::iter::once(&secrets.source)
+                .chain(others)
+                .filter_map(|source| match source {
+                    SecretSource::Dotenv { file: name } | SecretSource::Files { folder: name } => {
+                        Some(name)
+                    }
+                    _ => None,
+                });
         let paths = names
             .filter(|name| !name.is_empty())
             .map(|name| trial.project.join(name));
@@ -137,7 +138,7 @@ impl<'a> Installations<'a> {
             .as_path()
             .ancestors()
             .skip(1)
-            .filter(|it| *it != Path::new(""));
+            .filter(|ancestor| *ancestor != Path::new(""));
         path.is_in_project()
             && directories.any(|directory| {
                 let is_environment = || {
@@ -164,7 +165,7 @@ impl Trial<'_> {
     ) -> Result<Option<Digest>, Error> {
         let in_project = writes.iter().filter(|write| write.path.is_in_project());
         let mut files: Vec<_> = in_project
-            .filter_map(|it| traced_file(&it.path, &it.state))
+            .filter_map(|write| traced_file(&write.path, &write.state))
             .collect();
         if files.is_empty() {
             return Ok(None);
@@ -210,7 +211,7 @@ impl Trial<'_> {
                 .snapshot()
                 .get(path.as_path())
                 .and_then(|entry| entry.content());
-            if recorded.is_some_and(|it| it.hash == hash && it.is_available())
+            if recorded.is_some_and(|content| content.hash == hash && content.is_available())
                 || lock(&self.run.written).contains(path)
                 || installations.contains(path)
                 || is_private_state(path.as_path())
@@ -230,8 +231,10 @@ impl Trial<'_> {
             &self.start.scope.artifacts(),
             Path::new(""),
         )?;
-        let artifacts: HashSet<(&Path, Digest)> =
-            artifacts.files().map(|it| (it.0, it.1.hash)).collect();
+        let artifacts: HashSet<(&Path, Digest)> = artifacts
+            .files()
+            .map(|(path, content)| (path, content.hash))
+            .collect();
         let directory = self.traced_directory();
         files.retain(|file| {
             let name = file
@@ -281,7 +284,12 @@ impl Trial<'_> {
         let known: Vec<FileContent> = files.iter().filter_map(known).collect();
         let stored = writer.put_traced(self.project, files, &known, disposable)?;
         if self.is_in_place() {
-            lock(&self.run.stored).extend(stored.tree.files().map(|(_, it)| (it.hash, it.clone())));
+            lock(&self.run.stored).extend(
+                stored
+                    .tree
+                    .files()
+                    .map(|(_, content)| (content.hash, content.clone())),
+            );
         }
         Ok(Some(stored.reference.root))
     }
@@ -294,11 +302,15 @@ impl Trial<'_> {
             match Artifact::from_output(key, value) {
                 Some(Artifact::File(file)) => files.push(file.content()),
                 Some(Artifact::Tree(artifact)) => trees.push(artifact.tree.root),
-                None => data::references_in(value).for_each(|reference| match reference {
-                    DataRef::File { content, .. } => files.push(content),
-                    DataRef::Dir { tree, .. } => trees.push(tree.root),
-                    DataRef::Object { .. } => {}
-                }),
+                None => {
+                    for reference in data::references_in(value) {
+                        match reference {
+                            DataRef::File { content, .. } => files.push(content),
+                            DataRef::Dir { tree, .. } => trees.push(tree.root),
+                            DataRef::Object { .. } => {}
+                        }
+                    }
+                }
             }
         }
 

@@ -4,6 +4,7 @@
 //! secrets. A [`Selector`] names the others, such as the parameters that a function has asked for.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -165,9 +166,9 @@ impl<'a> Trial<'a> {
         let now = self.workspaces.cache.memos.now();
         let known = lock(&self.step.fixed_key)
             .as_ref()
-            .and_then(|it| it.get(now))
+            .and_then(|memo| memo.get(now))
             .cloned();
-        if let Some(known) = known.filter(|it| Arc::ptr_eq(&it.task, &self.start.task)) {
+        if let Some(known) = known.filter(|known| Arc::ptr_eq(&known.task, &self.start.task)) {
             return Ok(known);
         }
 
@@ -202,38 +203,17 @@ impl<'a> Trial<'a> {
 
         // The worker reads the requirements, not the step, so no trace has them. A step whose
         // environment or secrets cannot be resolved does not start.
-        let own_dir = workspaces.directory.parent().unwrap_or(project);
-        let cache_dir = virtual_environment::cache_dir(environment, own_dir);
-        let python = VirtualEnvironment::for_task(task, project, !self.is_in_place(), &cache_dir);
-        if let Ok(Some(python)) = python {
-            let interpreter = python.interpreter();
-            let name = interpreter.strip_prefix(&cache_dir).unwrap_or(&interpreter);
-            parts.insert(
-                definition_part("python"),
-                Digest::of(name.as_os_str().as_bytes()),
-            );
+        if let Some(python) = self.python_identity(project, environment) {
+            parts.insert(definition_part("python"), python);
         }
-
-        let secret_cache = workspaces.secret_caches.for_trial(start);
-        let found = secrets::look_up(
-            task,
-            environment,
-            &secret_cache,
-            [project, &workspaces.root],
-        );
-        let missing = if found.is_ok() { ABSENT } else { UNREADABLE };
-        let found = found.unwrap_or_default().variables;
-        for name in secrets_in_key(task) {
-            let value = found.iter().find(|(found, _)| found == name);
-            let hash = value.map_or(missing, |(_, value)| salt.hash(value));
-            parts.insert(KeyPart::Secret(name.clone()), hash);
-        }
+        parts.extend(self.secret_parts(project, environment));
 
         // A container inherits nothing.
         if task.environment.container.is_none() {
             let declared = variables::declared_by(task);
             let inherited = self.inherited_variables().iter();
-            let given = inherited.filter(|it| !declared.contains(it.0) && !is_ignored(task, it.0));
+            let given =
+                inherited.filter(|&(name, _)| !declared.contains(name) && !is_ignored(task, name));
             parts.extend(given.map(|(name, hash)| (KeyPart::Variable(name.clone()), *hash)));
         }
 
@@ -258,6 +238,42 @@ impl<'a> Trial<'a> {
         })
     }
 
+    /// The identity of the task's virtual environment, if it has one.
+    fn python_identity(
+        &self,
+        project: &Path,
+        environment: &[(OsString, OsString)],
+    ) -> Option<Digest> {
+        let own_dir = self.workspaces.directory.parent().unwrap_or(project);
+        let cache_dir = virtual_environment::cache_dir(environment, own_dir);
+        let is_copy = !self.is_in_place();
+        let python = VirtualEnvironment::for_task(&self.start.task, project, is_copy, &cache_dir);
+        let interpreter = python.ok().flatten()?.interpreter();
+        let name = interpreter.strip_prefix(&cache_dir).unwrap_or(&interpreter);
+        Some(Digest::of(name.as_os_str().as_bytes()))
+    }
+
+    fn secret_parts(
+        &self,
+        project: &Path,
+        environment: &[(OsString, OsString)],
+    ) -> Vec<(KeyPart, Digest)> {
+        let task = &self.start.task;
+        let secret_cache = self.workspaces.secret_caches.for_trial(self.start);
+        let roots = [project, &self.workspaces.root];
+        let found = secrets::look_up(task, environment, &secret_cache, roots);
+        let missing = if found.is_ok() { ABSENT } else { UNREADABLE };
+        let found = found.unwrap_or_default().variables;
+
+        secrets_in_key(task)
+            .map(|name| {
+                let value = found.iter().find(|(found, _)| found == name);
+                let hash = value.map_or(missing, |(_, value)| self.salt.hash(value));
+                (KeyPart::Secret(name.clone()), hash)
+            })
+            .collect()
+    }
+
     fn inherited_variables(&self) -> &BTreeMap<String, Digest> {
         let cache = &self.workspaces.cache;
         cache.variables.get_or_init(|| {
@@ -265,14 +281,18 @@ impl<'a> Trial<'a> {
                 .executor
                 .get()
                 .into_iter()
-                .flat_map(|it| &it.inherited);
+                .flat_map(|executor| &executor.inherited);
             let hashed = inherited.map(|(name, value)| {
                 (
                     name.to_string_lossy().into_owned(),
                     self.salt.hash(value.as_bytes()),
                 )
             });
-            let is_noise = |name: &str| SESSION_VARIABLES.iter().any(|it| matches(it, name));
+            let is_noise = |name: &str| {
+                SESSION_VARIABLES
+                    .iter()
+                    .any(|pattern| matches(pattern, name))
+            };
             hashed
                 .filter(|(name, _)| !variables::is_reserved(name) && !is_noise(name))
                 .collect()
@@ -288,7 +308,7 @@ impl<'a> Trial<'a> {
             observed
                 .private_reads
                 .iter()
-                .any(|it| ParameterFile::of(it) == file)
+                .any(|path| ParameterFile::of(path) == file)
         };
 
         let is_container = task.environment.container.is_some();
@@ -322,14 +342,14 @@ impl<'a> Trial<'a> {
 
         let mut parts: Vec<KeyPart> = names
             .iter()
-            .map(|it| KeyPart::Value((*it).into()))
+            .map(|name| KeyPart::Value((*name).into()))
             .collect();
         parts.extend(sees_all.then_some(KeyPart::ValueNames));
         parts.extend(is_container.then_some(KeyPart::Image));
         let announced = observed
             .artifacts
             .iter()
-            .filter(|it| parse_pattern(it).is_ok());
+            .filter(|pattern| parse_pattern(pattern).is_ok());
         parts.extend(
             requests
                 .artifacts
@@ -405,7 +425,8 @@ impl<'a> Trial<'a> {
         // A function converts the same value only if it was written as text.
         let is_from_python = matches!(
             &self.start.task.function,
-            Function::Process(TaskCommand::Python(it)) if it.python_values.iter().any(|it| it == name)
+            Function::Process(TaskCommand::Python(function))
+                if function.python_values.iter().any(|parameter| parameter == name)
         );
         let origin = if is_from_python { "python " } else { "" };
         let mut hasher = Sha256::new_with_prefix(origin);
@@ -433,8 +454,8 @@ impl<'a> Trial<'a> {
         let key = OutputKind::CodeIdentity.key(code_identity::IMAGE);
         let used = outputs
             .iter()
-            .find(|it| it.key == key)
-            .map(|it| it.value.unquoted());
+            .find(|output| output.key == key)
+            .map(|output| output.value.unquoted());
         let pinned = environment
             .env
             .iter()
@@ -452,10 +473,12 @@ impl<'a> Trial<'a> {
         outputs.iter().filter_map(|output| {
             let name = OutputKind::Parameter.name_in(&output.key)?;
             let task = &self.start.task;
-            if returns_by_position(task) && task.returns.iter().any(|it| *it.name == *name) {
+            if returns_by_position(task)
+                && task.returns.iter().any(|returned| *returned.name == *name)
+            {
                 return None;
             }
-            let kind = Some(self.start.kinds.kind(name)).filter(|it| *it != ParameterKind::Any);
+            let kind = Some(self.start.kinds.kind(name)).filter(|kind| *kind != ParameterKind::Any);
             let hash = kind.map(|kind| Digest::of(kind.as_str().as_bytes()));
             Some((KeyPart::Definition(format!("returns.{name}.type")), hash))
         })
@@ -583,8 +606,8 @@ fn digest_of(json: &Json) -> Digest {
 fn is_ignored(task: &Task, variable: &str) -> bool {
     task.cache
         .iter()
-        .flat_map(|it| &it.ignored_variables)
-        .any(|it| matches(it, variable))
+        .flat_map(|policy| &policy.ignored_variables)
+        .any(|pattern| matches(pattern, variable))
 }
 
 pub(super) fn secrets_in_key(task: &Task) -> impl Iterator<Item = &String> {

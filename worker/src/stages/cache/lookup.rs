@@ -5,6 +5,7 @@
 
 use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeSet, HashMap};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -54,7 +55,7 @@ pub struct Miss {
     /// The digest of the fixed key, which must be the same when the step has ended.
     pub(super) fixed_key: Option<Digest>,
     /// What the step's container is given, or why that is unknown.
-    pub(super) mounted: Option<Result<MountedFiles, String>>,
+    pub(super) mounted: Option<io::Result<MountedFiles>>,
 }
 
 /// A result that is valid for a trial.
@@ -142,7 +143,7 @@ impl Trial<'_> {
         let environment = &task.environment;
         if task.cache.is_some() && environment.container.is_some() && environment.executor.is_none()
         {
-            miss.mounted = Some(MountedFiles::scan(self).map_err(|error| error.to_string()));
+            miss.mounted = Some(MountedFiles::scan(self));
         }
         Ok(Err(miss))
     }
@@ -155,7 +156,7 @@ impl Trial<'_> {
             .workspaces
             .read_entry(self.history_entry(&name.path))?
             .results;
-        let Some(result) = results.iter().find(|it| it.run == name.run_id) else {
+        let Some(result) = results.iter().find(|result| result.run == name.run_id) else {
             return Ok(None);
         };
         let Some(trace) = self.load(result)?.filter(|trace| trace.doubts.is_empty()) else {
@@ -240,7 +241,9 @@ impl Trial<'_> {
                         })));
                     }
                     Err(reasons)
-                        if closest.as_ref().is_none_or(|it| reasons.len() < it.1.len()) =>
+                        if closest
+                            .as_ref()
+                            .is_none_or(|closest| reasons.len() < closest.1.len()) =>
                     {
                         closest = Some((result.clone(), reasons));
                     }
@@ -270,7 +273,7 @@ impl Trial<'_> {
         let now = self.workspaces.cache.memos.now();
         let known = lock(&self.step.selectors)
             .as_ref()
-            .and_then(|it| it.get(now))
+            .and_then(|memo| memo.get(now))
             .cloned();
         if let Some((_, selectors)) = known.filter(|(known, _)| *known == key) {
             return Ok(selectors);
@@ -283,7 +286,12 @@ impl Trial<'_> {
     /// None if the trace was removed with its run, or is damaged.
     fn load(&self, result: &CachedResult) -> Result<Option<Trace>, Error> {
         match Trace::load(self.workspaces, result.trace) {
-            Err(it) if matches!(it.code, Code::NotFound | Code::Damaged | Code::BadProject) => {
+            Err(error)
+                if matches!(
+                    error.code,
+                    Code::NotFound | Code::Damaged | Code::BadProject
+                ) =>
+            {
                 Ok(None)
             }
             loaded => Ok(Some(with_return_names(loaded?, &self.start.task))),
@@ -343,7 +351,7 @@ impl Trial<'_> {
         }
 
         if reasons.is_empty() {
-            let cause = not_cacheable(&self.start.task, &trace).map(|it| format!(": {it}"));
+            let cause = not_cacheable(&self.start.task, &trace).map(|cause| format!(": {cause}"));
             reasons.push(format!(
                 "the last result was not cached{}",
                 cause.unwrap_or_default()
@@ -372,7 +380,9 @@ impl Trial<'_> {
         }
 
         let mut types = self.output_types(outputs_of(trace));
-        if let Some((part, _)) = types.find(|(it, hash)| trace.key.parts.get(it) != hash.as_ref()) {
+        if let Some((part, _)) =
+            types.find(|(part, hash)| trace.key.parts.get(part) != hash.as_ref())
+        {
             return Err(vec![format!("{part} changed")]);
         }
         self.plan_restoration(trace, view, held)
@@ -424,8 +434,8 @@ impl Trial<'_> {
         let is_old_output = |Input { path, observed }: &&Input| match observed {
             Observation::AbsentOrOwn(own) => view
                 .state(path)
-                .and_then(|it| it.hash())
-                .is_some_and(|it| it == *own || is_own(it)),
+                .and_then(|state| state.hash())
+                .is_some_and(|hash| hash == *own || is_own(hash)),
             _ => false,
         };
 
@@ -467,14 +477,16 @@ impl Trial<'_> {
         blob: Digest,
         view: &StepView<'_>,
     ) -> Result<(Arc<SharedInputs>, Comparison), Error> {
-        let (mut verdicts, now) = (lock(&self.step.verdicts), self.workspaces.cache.memos.now());
+        let mut verdicts = lock(&self.step.verdicts);
+        let now = self.workspaces.cache.memos.now();
         let inputs = match verdicts.get(&blob) {
             Some(known) if known.get(now).is_some() => return Ok(known.value.clone()),
             Some(known) => known.value.0.clone(),
             None => {
                 let inputs = SharedInputs::load(self.workspaces, blob)?;
                 let paths = inputs.0.iter().map(|input| &input.path);
-                lock(&self.run.shared_paths).extend(paths.filter(|it| it.is_in_project()).cloned());
+                lock(&self.run.shared_paths)
+                    .extend(paths.filter(|path| path.is_in_project()).cloned());
                 Arc::new(inputs)
             }
         };
@@ -494,11 +506,10 @@ impl Trial<'_> {
     /// A result must not reveal data that this worker may not read.
     fn check_allowed(&self, selected: &StepKey) -> Result<(), Error> {
         let workspaces = self.workspaces;
-        for (part, hash) in selected
-            .parts
-            .iter()
-            .filter(|_| workspaces.remote.is_some())
-        {
+        if workspaces.remote.is_none() {
+            return Ok(());
+        }
+        for (part, hash) in &selected.parts {
             let is_checked = lock(&self.step.allowed_values).contains(hash);
             if !is_checked
                 && let KeyPart::Value(name) = part
@@ -532,7 +543,7 @@ impl Trial<'_> {
             .transpose()?;
         let is_shared = restoration
             .paths()
-            .any(|it| lock(&self.run.shared_paths).contains(it));
+            .any(|path| lock(&self.run.shared_paths).contains(path));
         let applied = restoration.apply(workspaces, self.project);
         if is_shared {
             workspaces.cache.memos.note_host_change();
@@ -574,7 +585,9 @@ impl Trial<'_> {
             .into_iter()
             .flatten()
             .collect();
-        let mut add = |used: BlobUse| _ = blobs.insert(used.blob());
+        let mut add = |used: BlobUse| {
+            blobs.insert(used.blob());
+        };
         let mut references = References::new(self.workspaces, &mut add);
         let trees = trace.written_files.into_iter().chain(trace.input_files);
         trees
@@ -582,7 +595,7 @@ impl Trial<'_> {
             .try_for_each(|root| references.tree(root))?;
         outputs_of(trace)
             .iter()
-            .try_for_each(|it| references.value(&it.key, &it.value))?;
+            .try_for_each(|output| references.value(&output.key, &output.value))?;
         Ok(blobs.into_iter().filter(is_new).collect())
     }
 
@@ -633,7 +646,9 @@ impl HeldContents<'_> {
         };
 
         let is_intact = |content: Option<&FileContent>| {
-            content.is_some_and(|it| it.hash == hash && ContentReader::new(store).read(it).is_ok())
+            content.is_some_and(|content| {
+                content.hash == hash && ContentReader::new(store).read(content).is_ok()
+            })
         };
 
         // The last search reads every listing in the catalog.
@@ -648,7 +663,7 @@ impl HeldContents<'_> {
                 self.trial
                     .snapshot()
                     .get(path.as_path())
-                    .and_then(|it| it.content()),
+                    .and_then(|entry| entry.content()),
             )
             || is_intact(self.written().get(&hash))
             || is_intact(packed().get(&hash));
@@ -675,7 +690,11 @@ impl HeldContents<'_> {
                 });
             let entries = trees.flat_map(Tree::into_entries);
             entries
-                .filter_map(|it| it.content().map(|it| (it.hash, it.clone())))
+                .filter_map(|entry| {
+                    entry
+                        .content()
+                        .map(|content| (content.hash, content.clone()))
+                })
                 .collect()
         })
     }
@@ -683,10 +702,15 @@ impl HeldContents<'_> {
 
 /// Gives the results of a call the names that they have in `task`.
 pub(super) fn with_return_names(mut trace: Trace, task: &Task) -> Trace {
-    if let Some(result) = trace.result.as_mut().filter(|_| returns_by_position(task)) {
+    if let Some(result) = &mut trace.result
+        && returns_by_position(task)
+    {
         for output in &mut result.outputs {
             let name = OutputKind::Parameter.name_in(&output.key);
-            let position = result.returns.iter().position(|it| Some(&**it) == name);
+            let position = result
+                .returns
+                .iter()
+                .position(|returned| Some(&**returned) == name);
             if let Some(declared) = position.and_then(|position| task.returns.get(position)) {
                 output.key = OutputKind::Parameter.key(&declared.name);
             }
@@ -710,7 +734,10 @@ pub fn not_cacheable(task: &Task, trace: &Trace) -> Option<String> {
         .cache
         .as_ref()
         .is_some_and(|policy| policy.allows_network());
-    let address = trace.connections.first().filter(|_| !allows_network)?;
+    if allows_network {
+        return None;
+    }
+    let address = trace.connections.first()?;
     Some(format!(
         "the step used the network ({address}); set `cache: {{network: ignore}}` or a `ttl` to \
          cache it anyway"

@@ -109,7 +109,7 @@ impl Workspaces {
                 .cache
                 .executor
                 .get()
-                .and_then(|it| it.shared_python.clone());
+                .and_then(|executor| executor.shared_python.clone());
             return std::iter::once(own).chain(python).collect();
         }
 

@@ -77,7 +77,7 @@ impl Trial<'_> {
         };
 
         let is_known = |path: &TracedPath| {
-            written(path).is_some() || inputs.iter().any(|it| is_input(it, path))
+            written(path).is_some() || inputs.iter().any(|input| is_input(input, path))
         };
 
         let mut unknown = Vec::new();
@@ -97,10 +97,13 @@ impl Trial<'_> {
             if matches!(written(&base), Some(FileState::File { .. })) {
                 continue;
             }
-            let predicted = view.predicted.into_iter().flat_map(|it| it.below(&base));
+            let predicted = view
+                .predicted
+                .into_iter()
+                .flat_map(|predicted| predicted.below(&base));
             let predicted = predicted.filter(|(path, state)| {
                 let relative = path.as_path().strip_prefix(directory.as_path());
-                state.hash().is_some() && relative.is_ok_and(|it| pattern.matches(it))
+                state.hash().is_some() && relative.is_ok_and(|relative| pattern.matches(relative))
             });
             unknown.extend(predicted.map(|(path, _)| path.clone()));
 
@@ -111,8 +114,13 @@ impl Trial<'_> {
                 .flatten();
             for found in matches.map_while(Result::ok) {
                 let path = traced(&found.path);
-                let is_hidden = view.predicted.is_some_and(|it| it.state(&path).is_some());
-                let is_plain_file = || view.state(&path).is_some_and(|it| it.hash().is_some());
+                let is_hidden = view
+                    .predicted
+                    .is_some_and(|predicted| predicted.state(&path).is_some());
+                let is_plain_file = || {
+                    view.state(&path)
+                        .is_some_and(|state| state.hash().is_some())
+                };
                 if !(is_hidden || is_known(&path) && is_plain_file()) {
                     unknown.extend(self.resolve(&on_disk, &found));
                 }

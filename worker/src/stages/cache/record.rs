@@ -1,6 +1,7 @@
 //! Stores the trace of an ended attempt, and enters its result in the cache.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -8,20 +9,21 @@ use std::sync::atomic::AtomicBool;
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Function, TaskCommand};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, OutputValue, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::step_path::format_step_path;
+use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
-    Doubt, EntryPoints, FileState, FileView, Input, Observation, SharedInputs, Trace, TracedCode,
-    TracedPath, TracedResult, Write,
+    Doubt, EntryPoints, FileState, FileView, Input, Observation, SharedInputs, StepKey, Trace,
+    TracedCode, TracedPath, TracedResult, Write,
 };
 use dagmar_storage::tree::BlobSink;
-use dagmar_storage::{CacheEntry, CachedResult, ResultCache};
+use dagmar_storage::{CacheEntry, CachedResult, ResultCache, Selector};
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::sync::lock;
 use dagmar_tracer::{Layout, Observed};
@@ -29,7 +31,7 @@ use tracing::warn;
 
 use super::container::MountedFiles;
 use super::contents::{Installations, SecretFiles};
-use super::key::Trial;
+use super::key::{FixedKey, Trial};
 use super::lookup::{Miss, not_cacheable};
 use super::view::StepView;
 use super::{canonical, insert_output, log};
@@ -58,10 +60,10 @@ impl Workspaces {
     /// Finds out what a traced attempt has read and written. Call it before anything changes its
     /// directory.
     pub fn observe(&self, outcome: &Outcome, ended: &EndedTrial) -> Option<Recording> {
-        let attempt = ended
-            .task
-            .is_traced()
-            .then(|| self.attempts.get(outcome.fence))??;
+        if !ended.task.is_traced() {
+            return None;
+        }
+        let attempt = self.attempts.get(outcome.fence)?;
         let project = canonical(
             ended
                 .workspace
@@ -147,7 +149,7 @@ impl Trial<'_> {
             .cache
             .executor
             .get()
-            .is_some_and(|it| it.has_terminal)
+            .is_some_and(|executor| executor.has_terminal)
         {
             not_traced("it ran on a terminal")
         } else if task.environment.executor.is_some() {
@@ -164,11 +166,11 @@ impl Trial<'_> {
 
             // A fresh directory is nested, and has the inputs from outside the project around it.
             let is_top = |dir: &&Path| private.iter().any(|own| dir.parent() == Some(own));
-            let fresh_directory = self
-                .project
-                .ancestors()
-                .find(is_top)
-                .filter(|_| self.is_in_place());
+            let fresh_directory = if self.is_in_place() {
+                self.project.ancestors().find(is_top)
+            } else {
+                None
+            };
             let layout = Layout {
                 fresh_directory: fresh_directory.map(Path::to_owned),
                 project: self.project.to_owned(),
@@ -185,7 +187,7 @@ impl Trial<'_> {
         };
 
         let requested = outcome.outputs.iter();
-        let requested = requested.filter_map(|it| OutputKind::FileRequest.name_in(&it.key));
+        let requested = requested.filter_map(|output| OutputKind::FileRequest.name_in(&output.key));
         let patterns = task.catalog.put.iter().map(String::as_str).chain(requested);
         if !observed
             .doubts
@@ -199,11 +201,11 @@ impl Trial<'_> {
         observed
     }
 
-    fn observe_container(&self, before: Option<&Result<MountedFiles, String>>) -> Observed {
+    fn observe_container(&self, before: Option<&io::Result<MountedFiles>>) -> Observed {
         let Some(before) = before else {
             return not_traced("it ran in a container");
         };
-        let after = MountedFiles::scan(self).map_err(|error| error.to_string());
+        let after = MountedFiles::scan(self);
         match (before, &after) {
             (Ok(before), Ok(after)) => {
                 let previous = self.latest(&self.start.name.path).ok().flatten();
@@ -232,87 +234,34 @@ impl Recorder<'_> {
         outcome: &mut Outcome,
     ) -> Result<Option<String>, Error> {
         let trial = self.trial;
-        let workspaces = self.trial.workspaces;
-        let task = &trial.start.task;
-        let name = &trial.start.name;
+        let workspaces = trial.workspaces;
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
+        // A resident process may have kept what a server told it before this attempt.
+        let process_started_at = observed.started_at.unwrap_or(outcome.started_at);
+        let started_at = process_started_at.min(outcome.started_at);
+
         let fixed = trial.fixed_key()?;
         let selector = trial.selector(self.attempt, &observed);
         let selected = trial.select(&selector, &outcome.outputs)?;
         let results_entry = fixed.results_entry(&selected);
+        let key = self.with_output_types(fixed.with(selected), &outcome.outputs);
 
-        let Observed {
-            inputs,
-            writes,
-            connections,
-            doubts,
-            called,
-            started_at,
-            ..
-        } = observed;
-        let key = fixed.with(selected);
-        let mut trace = Trace {
-            key,
-            inputs,
-            writes,
-            connections,
-            doubts,
-            ..Trace::default()
-        };
-        let types = trial.output_types(&outcome.outputs);
-        trace
-            .key
-            .parts
-            .extend(types.filter_map(|(part, hash)| Some((part, hash?))));
         let secret_files = SecretFiles::new(trial, self.masks);
         let last_shared = self.last_shared();
-        self.protect_secrets(&mut trace, &secret_files, &last_shared);
-        trace.code = self.code(&trace.inputs, called);
-
-        let mut not_stored = match miss.map(|miss| miss.fixed_key) {
-            None => Some("the worker restarted while the step ran".to_owned()),
-            Some(Some(before)) if before != fixed.digest => {
-                Some("a secret or the requirements changed while the step ran".to_owned())
-            }
-            Some(_) => not_cacheable(task, &trace).or(self.private_output(&outcome.outputs)?),
-        };
-        let is_cacheable = has_succeeded && task.cache.is_some() && not_stored.is_none();
+        let mut trace = self.trace_of(key, observed, &secret_files, &last_shared);
+        let refusal = self.cache_refusal(miss, &fixed, &trace, &outcome.outputs)?;
+        let is_cacheable = has_succeeded && trial.start.task.cache.is_some() && refusal.is_none();
 
         let mut writer = OutputWriter::new(workspaces.store()?);
         let shared = self.split_shared(&mut trace.inputs, &last_shared);
         if !shared.0.is_empty() {
             trace.shared_inputs = Some(put_bytes(&mut writer, shared.to_bytes())?);
         }
-
-        // A cluster never restores files.
-        let is_restorable = is_cacheable && workspaces.remote.is_none();
-        match trial.store_writes(&mut writer, &trace.writes, &outcome.outputs, is_restorable) {
-            Ok(root) => trace.written_files = root,
-            Err(error) => {
-                not_stored.get_or_insert(error_text("cannot store the step's files", &error));
-            }
-        }
-
-        match trial.store_inputs(&mut writer, &trace.inputs, &secret_files) {
-            Ok(root) => trace.input_files = root,
-            Err(error) => warn!(
-                "{}",
-                error_text("cannot store the inputs of a step", &error)
-            ),
-        }
-
+        let stored = self.store_writes(&mut writer, &mut trace, outcome, is_cacheable);
+        let not_stored = refusal.or(failure_text("cannot store the step's files", stored));
+        self.store_inputs(&mut writer, &mut trace, &secret_files);
         if has_succeeded {
-            let logs = workspaces.logs().zip(outcome.log.as_ref());
-            let log = logs
-                .map(|(logs, range)| log::capture(logs, range))
-                .transpose()?;
-            let log = log.map(|bytes| put_bytes(&mut writer, bytes)).transpose()?;
-            let returns = task.returns.iter().map(|it| it.name.to_string()).collect();
-            trace.result = Some(TracedResult {
-                outputs: outcome.outputs.clone(),
-                returns,
-                log,
-            });
+            trace.result = Some(self.store_result(&mut writer, outcome)?);
         }
 
         let blob = put_bytes(&mut writer, trace.to_bytes())?;
@@ -325,18 +274,133 @@ impl Recorder<'_> {
             return Ok(None);
         }
 
+        let entry = self.result_entry(blob, started_at, &fixed);
+        let mut entries = self.history_entries(&entry, shared);
+        if is_cacheable && not_stored.is_none() {
+            entries.push((results_entry, entry));
+            if let Some(entry) = self.selector_entry(&fixed, selector)? {
+                entries.push((fixed.selectors_entry, entry));
+            }
+        }
+        let added = self.add_entries(outcome.fence, entries);
+        Ok(not_stored.or(failure_text("cannot write the cache entry", added)))
+    }
+
+    fn with_output_types(&self, mut key: StepKey, outputs: &[OutputValue]) -> StepKey {
+        let types = self.trial.output_types(outputs);
+        key.parts
+            .extend(types.filter_map(|(part, hash)| Some((part, hash?))));
+        key
+    }
+
+    fn trace_of(
+        &self,
+        key: StepKey,
+        observed: Observed,
+        secret_files: &SecretFiles<'_>,
+        last_shared: &SharedInputs,
+    ) -> Trace {
+        let mut trace = Trace {
+            key,
+            inputs: observed.inputs,
+            writes: observed.writes,
+            connections: observed.connections,
+            doubts: observed.doubts,
+            ..Trace::default()
+        };
+        self.protect_secrets(&mut trace, secret_files, last_shared);
+        trace.code = self.code(&trace.inputs, observed.called);
+        trace
+    }
+
+    /// Why the result must not be reused, if there is a reason.
+    fn cache_refusal(
+        &self,
+        miss: Option<&Miss>,
+        fixed: &FixedKey,
+        trace: &Trace,
+        outputs: &[OutputValue],
+    ) -> Result<Option<String>, Error> {
+        Ok(match miss.map(|miss| miss.fixed_key) {
+            None => Some("the worker restarted while the step ran".to_owned()),
+            Some(Some(before)) if before != fixed.digest => {
+                Some("a secret or the requirements changed while the step ran".to_owned())
+            }
+            Some(_) => {
+                not_cacheable(&self.trial.start.task, trace).or(self.private_output(outputs)?)
+            }
+        })
+    }
+
+    fn store_writes(
+        &self,
+        writer: &mut OutputWriter<'_>,
+        trace: &mut Trace,
+        outcome: &Outcome,
+        is_cacheable: bool,
+    ) -> Result<(), Error> {
+        let trial = self.trial;
+        // A cluster never restores files.
+        let is_restorable = is_cacheable && trial.workspaces.remote.is_none();
+        trace.written_files =
+            trial.store_writes(writer, &trace.writes, &outcome.outputs, is_restorable)?;
+        Ok(())
+    }
+
+    fn store_inputs(
+        &self,
+        writer: &mut OutputWriter<'_>,
+        trace: &mut Trace,
+        secret_files: &SecretFiles<'_>,
+    ) {
+        match self.trial.store_inputs(writer, &trace.inputs, secret_files) {
+            Ok(root) => trace.input_files = root,
+            Err(error) => warn!(
+                "{}",
+                error_text("cannot store the inputs of a step", &error)
+            ),
+        }
+    }
+
+    fn store_result(
+        &self,
+        writer: &mut OutputWriter<'_>,
+        outcome: &Outcome,
+    ) -> Result<TracedResult, Error> {
+        let log = match self.trial.workspaces.logs().zip(outcome.log.as_ref()) {
+            Some((logs, range)) => Some(put_bytes(writer, log::capture(logs, range)?)?),
+            None => None,
+        };
+        let returns = self.trial.start.task.returns.iter();
+        Ok(TracedResult {
+            outputs: outcome.outputs.clone(),
+            returns: returns.map(|returned| returned.name.to_string()).collect(),
+            log,
+        })
+    }
+
+    fn result_entry(&self, trace: Digest, started_at: WallTime, fixed: &FixedKey) -> CacheEntry {
+        let name = &self.trial.start.name;
         let result = CachedResult {
-            trace: blob,
+            trace,
             run: name.run_id.clone(),
             step: name.path.to_string(),
-            // A resident process may have kept what a server told it before this attempt.
-            started_at: started_at.map_or(outcome.started_at, |it| it.min(outcome.started_at)),
+            started_at,
             selectors: fixed.selectors_entry,
         };
-        let entry = CacheEntry {
+        CacheEntry {
             results: vec![result],
             selectors: Vec::new(),
-        };
+        }
+    }
+
+    fn history_entries(
+        &self,
+        entry: &CacheEntry,
+        shared: Arc<SharedInputs>,
+    ) -> Vec<(Digest, CacheEntry)> {
+        let trial = self.trial;
+        let name = &trial.start.name;
         let mut entries = vec![(trial.history_entry(&name.path), entry.clone())];
 
         // The entry for all items says which inputs they share.
@@ -345,28 +409,34 @@ impl Recorder<'_> {
         if any_item != *name.path && previous.is_none_or(|previous| previous != shared) {
             entries.push((trial.history_entry(&any_item), entry.clone()));
         }
+        entries
+    }
 
-        if is_cacheable && not_stored.is_none() {
-            entries.push((results_entry, entry));
-            if !trial.selectors(&fixed)?.contains(&selector) {
-                let entry = CacheEntry {
-                    results: Vec::new(),
-                    selectors: vec![selector],
-                };
-                entries.push((fixed.selectors_entry, entry));
-            }
+    /// None if the selector is known already.
+    fn selector_entry(
+        &self,
+        fixed: &FixedKey,
+        selector: Selector,
+    ) -> Result<Option<CacheEntry>, Error> {
+        if self.trial.selectors(fixed)?.contains(&selector) {
+            return Ok(None);
         }
+        Ok(Some(CacheEntry {
+            results: Vec::new(),
+            selectors: vec![selector],
+        }))
+    }
 
+    fn add_entries(&self, fence: Fence, entries: Vec<(Digest, CacheEntry)>) -> Result<(), Error> {
+        let workspaces = self.trial.workspaces;
         let added = match &workspaces.remote {
-            Some(remote) => remote.add_cache_entries(outcome.fence, entries),
+            Some(remote) => remote.add_cache_entries(fence, entries),
             None => ResultCache::next_to(&workspaces.blobs).add(entries),
         };
 
         // The next item must see a new selector.
-        *lock(&trial.step.selectors) = None;
-        Ok(not_stored.or(added
-            .err()
-            .map(|it| error_text("cannot write the cache entry", &it))))
+        *lock(&self.trial.step.selectors) = None;
+        added
     }
 
     fn code(&self, inputs: &[Input], called: BTreeSet<String>) -> TracedCode {
@@ -380,8 +450,8 @@ impl Recorder<'_> {
             called,
         };
         let mut installations = Installations::new(trial.project);
-        TracedCode::of(entry, inputs, &StepView::of(trial, None), |it| {
-            installations.contains(it)
+        TracedCode::of(entry, inputs, &StepView::of(trial, None), |path| {
+            installations.contains(path)
         })
     }
 
@@ -398,7 +468,7 @@ impl Recorder<'_> {
         for input in trace
             .inputs
             .iter_mut()
-            .filter(|it| checked.0.binary_search(it).is_err())
+            .filter(|input| checked.0.binary_search(input).is_err())
         {
             if let Observation::State(state) = &mut input.observed {
                 files.protect(&input.path, state, false);
@@ -425,7 +495,8 @@ impl Recorder<'_> {
             is_secret(path.as_path()) || matches!(state, FileState::Link(to) if has_secret(to))
         };
         if trace.writes.iter().any(reveals) {
-            (trace.inputs, trace.writes) = Default::default();
+            trace.inputs.clear();
+            trace.writes.clear();
             trace.doubts = not_traced("the name of a file that it wrote has a secret").doubts;
         }
 
@@ -499,7 +570,8 @@ impl Recorder<'_> {
                 .latest(&wildcard_path(&trial.start.name.path))
                 .ok()
                 .flatten();
-            let shared = latest.and_then(|(_, it)| it.load_shared_inputs(trial.workspaces).ok());
+            let shared =
+                latest.and_then(|(_, trace)| trace.load_shared_inputs(trial.workspaces).ok());
             Arc::new(shared.unwrap_or_default())
         })
     }
@@ -538,6 +610,10 @@ pub(super) fn share(inputs: Vec<Input>, last: &SharedInputs) -> (SharedInputs, V
 fn put_bytes(writer: &mut OutputWriter<'_>, bytes: Vec<u8>) -> Result<Digest, Error> {
     let blob = Digest::of(&bytes);
     writer.blobs()?.put_bytes(blob, bytes).map(|()| blob)
+}
+
+fn failure_text(context: &str, result: Result<(), Error>) -> Option<String> {
+    result.err().map(|error| error_text(context, &error))
 }
 
 fn not_traced(reason: impl Into<String>) -> Observed {

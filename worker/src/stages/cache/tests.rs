@@ -171,8 +171,8 @@ fn the_results_of_a_call_are_matched_by_position() {
 fn variables_count_unless_they_are_noise_or_ignored() {
     let dir = TempDir::new().unwrap();
     let ignored_variables = vec!["CI_*".to_owned()];
-    let start = cached(|it| {
-        it.cache = Some(CachePolicy {
+    let start = cached(|task| {
+        task.cache = Some(CachePolicy {
             ignored_variables,
             ..Default::default()
         })
@@ -205,9 +205,9 @@ fn a_function_is_keyed_on_the_values_that_it_asks_for() {
             &[("x", "1"), ("y", "1")][..],
             &[("x", "1"), ("y", "2"), ("z", "3")],
         ]
-        .map(|it| {
+        .map(|parameters| {
             let scope = Scope {
-                overlay: values(it),
+                overlay: values(parameters),
                 base: None,
             };
             key(
@@ -383,7 +383,7 @@ fn a_dry_run_sees_the_writes_of_predicted_hits() {
     let names = view.list(&TracedPath::new("d")).unwrap();
     let names: Vec<_> = names
         .iter()
-        .map(|it| (it.as_bytes(), it.is_directory()))
+        .map(|entry| (entry.as_bytes(), entry.is_directory()))
         .collect();
     assert_eq!(names, [(&b"kept"[..], false), (b"new", true)]);
 }

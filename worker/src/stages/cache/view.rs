@@ -49,8 +49,9 @@ impl FileView for StepView<'_> {
     }
 
     fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
-        let Some(predicted) = self.predicted.filter(|_| path.is_in_project()) else {
-            return run_as::impersonate(|| self.files.list(path));
+        let predicted = match self.predicted {
+            Some(predicted) if path.is_in_project() => predicted,
+            _ => return run_as::impersonate(|| self.files.list(path)),
         };
         let on_disk = self.files.project.join(path.as_path());
         let is_on_disk = !predicted.is_copy && on_disk.is_dir();
@@ -103,10 +104,10 @@ impl PredictedFiles {
     pub fn unpack(&mut self, tree: &Tree, directory: &Path) {
         for Entry { path, kind } in tree.entries() {
             let state = match kind {
-                EntryKind::File(it) => FileState::File {
-                    hash: it.hash,
-                    size: it.size,
-                    is_executable: it.is_executable,
+                EntryKind::File(content) => FileState::File {
+                    hash: content.hash,
+                    size: content.size,
+                    is_executable: content.is_executable,
                 },
                 EntryKind::Link(target) => {
                     FileState::Link(target.as_os_str().as_encoded_bytes().to_vec())
@@ -121,8 +122,8 @@ impl PredictedFiles {
         // A hit leaves a credential file as it is.
         let restored = writes
             .iter()
-            .filter(|it| !matches!(it.state, FileState::Credential(_)));
-        for Write { path, state, .. } in restored.filter(|it| it.path.is_in_project()) {
+            .filter(|write| !matches!(write.state, FileState::Credential(_)));
+        for Write { path, state, .. } in restored.filter(|write| write.path.is_in_project()) {
             self.set(path.as_path(), state.clone());
         }
     }

@@ -90,8 +90,11 @@ impl Writers {
     /// program runs.
     pub fn during(&self, period: Period, fence: Fence, step: &str) -> Suspects {
         let overlaps = |start: Nanos, end: Nanos| start <= *period.end() && *period.start() <= end;
-        let was_unobserved =
-            |writer: &Writer, end| writer.unobserved_since.is_some_and(|it| overlaps(it, end));
+        let was_unobserved = |writer: &Writer, end| {
+            writer
+                .unobserved_since
+                .is_some_and(|since| overlaps(since, end))
+        };
         let first_start = self.first_starts.get(step).copied().unwrap_or(Nanos::MAX);
         let may_precede = |other: &str, end: Nanos| {
             other != step && (end <= first_start || repeats_together(other, step))
@@ -104,8 +107,8 @@ impl Writers {
         let has_untraced = self
             .running
             .get(&fence)
-            .is_some_and(|it| was_unobserved(it, Nanos::MAX))
-            || ended.any(|it| overlaps(*it.start(), *it.end()));
+            .is_some_and(|writer| was_unobserved(writer, Nanos::MAX))
+            || ended.any(|interval| overlaps(*interval.start(), *interval.end()));
         let traced = self
             .traced
             .iter()

@@ -51,10 +51,10 @@ fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
     let path = workspace.path().to_owned();
     let task = start.task.clone();
     fs::write(path.join("a/secret"), "").unwrap();
-    let (directory, output) = (path.clone(), directory.path().join("output"));
+    let output = directory.path().join("output");
     let ended = EndedTrial {
         task,
-        directory,
+        directory: path.clone(),
         output,
         workspace: Some(workspace),
         masks: None,

@@ -273,7 +273,11 @@ fn the_step_of_a_plugin_finds_its_data_without_the_socket() {
             size: 4,
         },
     ];
-    let list = serde_json::Value::from_iter(references.iter().map(|it| it.to_value().to_json()));
+    let list = serde_json::Value::from_iter(
+        references
+            .iter()
+            .map(|reference| reference.to_value().to_json()),
+    );
     let value = dagmar_common::value::Value::from_json(&list);
     let mut start = testing::start(1, "true");
     start.scope = Scope {

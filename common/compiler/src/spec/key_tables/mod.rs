@@ -187,7 +187,9 @@ impl ValueType {
             ValueType::Named(value) => format!("mapping of names to {}", value.describe(nested)),
             ValueType::Mapping(keys) => nested(keys),
             ValueType::Steps => "mapping of names to steps".to_owned(),
-            ValueType::Either(types) => alternatives(types.iter().map(|it| it.describe(nested))),
+            ValueType::Either(types) => {
+                alternatives(types.iter().map(|alternative| alternative.describe(nested)))
+            }
         }
     }
 }

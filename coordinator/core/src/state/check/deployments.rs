@@ -40,8 +40,9 @@ impl State {
             .filter(|(_, run)| run.awaits_admission && run.namespace == *namespace)
         {
             let deployment = run.context.fields.deployment.as_ref();
-            let pipeline = deployment.and_then(|it| all.get(&it.pipeline));
-            let is_queued = pipeline.is_some_and(|it| it.queued.contains_key(&run.number));
+            let pipeline = deployment.and_then(|deployment| all.get(&deployment.pipeline));
+            let is_queued =
+                pipeline.is_some_and(|pipeline| pipeline.queued.contains_key(&run.number));
             let is_queued = is_queued || run.quota_status == RunQuotaStatus::Queued;
             holds!(is_queued, "run {} awaits admission in no queue", run.number);
             holds!(
@@ -60,7 +61,8 @@ impl State {
             };
             holds!(run.is_live(), "run {number} has ended");
             let deployment = run.context.fields.deployment.as_ref();
-            let is_own = run.id == admitted.id && deployment.is_some_and(|it| it.pipeline == name);
+            let is_own = run.id == admitted.id
+                && deployment.is_some_and(|deployment| deployment.pipeline == name);
             holds!(is_own, "run {number} is not its own");
             let is_queued = pipeline.queued.contains_key(number);
             let is_both = is_queued && pipeline.active.contains_key(number);
@@ -68,7 +70,7 @@ impl State {
 
             // A queued run that was cancelled works on its agenda in order to end.
             let waits =
-                is_queued && run.stop.is_none() || run.quota_status == RunQuotaStatus::Queued;
+                (is_queued && run.stop.is_none()) || run.quota_status == RunQuotaStatus::Queued;
             holds!(
                 run.awaits_admission == waits,
                 "run {number} and the queue disagree"
@@ -89,14 +91,19 @@ impl State {
 fn check_backfills(pipeline: &DeployedPipeline) -> Result<(), String> {
     let due = pipeline.due.iter().filter_map(|due| due.backfill);
     let open: Vec<u64> = due
-        .chain(pipeline.active.values().filter_map(|it| it.backfill))
+        .chain(
+            pipeline
+                .active
+                .values()
+                .filter_map(|admitted| admitted.backfill),
+        )
         .collect();
     holds!(
         open.iter().all(|id| pipeline.backfills.contains_key(id)),
         "a run's backfill is gone"
     );
     for (id, backfill) in &pipeline.backfills {
-        let count = open.iter().filter(|it| *it == id).count() as u32;
+        let count = open.iter().filter(|other| *other == id).count() as u32;
         holds!(
             backfill.open == count,
             "backfill {id} has {count} open partitions, not as counted"

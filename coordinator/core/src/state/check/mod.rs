@@ -15,6 +15,7 @@ use super::lease::RECORDED_OUTCOMES_MAX;
 use super::node::NodeFlags;
 use super::request::Requests;
 use super::timer::TimerEvent;
+use super::worker::WorkerRow;
 use crate::placement::WaitingRun;
 
 /// Returns an error with this text unless the condition holds.
@@ -43,9 +44,9 @@ impl State {
             "a request is not found by its id"
         );
         self.check_runs()?;
-        self.namespaces
-            .names()
-            .try_for_each(|namespace| self.check_deployments(namespace))?;
+        for namespace in self.namespaces.names() {
+            self.check_deployments(namespace)?;
+        }
         self.check_leases()?;
         for number in (0..self.workers.rows.len() as u32).map(WorkerNo) {
             self.check_worker(number)
@@ -131,7 +132,7 @@ impl State {
                 });
                 let owns_timer = wait
                     .timer
-                    .is_none_or(|it| self.timers.rows.get(it).event == event);
+                    .is_none_or(|timer| self.timers.rows.get(timer).event == event);
                 holds!(
                     owns_timer,
                     "run {}: row {node} waits for another's timer",
@@ -240,6 +241,25 @@ impl State {
 
     fn check_worker(&self, number: WorkerNo) -> Result<(), String> {
         let worker = self.workers.get(number);
+        self.check_lease_list(number)?;
+        self.check_used_resources(worker)?;
+
+        let listed = worker.leases;
+        let total = self
+            .leases
+            .iter()
+            .filter(|(_, row)| row.is_live && row.worker == number)
+            .count();
+        holds!(
+            total == listed as usize,
+            "{total} leases, {listed} of them in its list"
+        );
+        Ok(())
+    }
+
+    /// Checks the links of a worker's list of leases, and the counts that the worker keeps of it.
+    fn check_lease_list(&self, number: WorkerNo) -> Result<(), String> {
+        let worker = self.workers.get(number);
         let mut leases = 0;
         let mut charged = 0;
         let mut recalled = 0;
@@ -292,6 +312,10 @@ impl State {
             worker.first_prefetched,
         );
         holds!(counted == stored, "stored {stored:?}, counted {counted:?}");
+        Ok(())
+    }
+
+    fn check_used_resources(&self, worker: &WorkerRow) -> Result<(), String> {
         let mut counted = worker.clone();
         counted.recount(&self.leases, &self.scheduler.classes);
         counted.used_resources.retain(|_, amount| *amount > 0);
@@ -303,15 +327,6 @@ impl State {
             stored.eq(&counted.used_resources),
             "used resources should be {:?}",
             counted.used_resources
-        );
-        let worker_leases = self
-            .leases
-            .iter()
-            .filter(|(_, row)| row.is_live && row.worker == number);
-        let total = worker_leases.count();
-        holds!(
-            total == leases as usize,
-            "{total} leases, {leases} of them in its list"
         );
         Ok(())
     }

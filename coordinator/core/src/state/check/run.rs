@@ -55,6 +55,16 @@ impl RunRow {
         }
 
         self.check_groups(&open)?;
+        self.check_counts(&nested_counts, total)
+    }
+
+    /// Checks the counts of each composite and of the run. The arguments count only the steps of
+    /// open frames: those nested in each composite, and all of them.
+    fn check_counts(
+        &self,
+        nested_counts: &[NodeCounts],
+        mut total: NodeCounts,
+    ) -> Result<(), String> {
         let ended = self.closed_frame_counts();
         for (number, group) in (0..)
             .zip(self.groups.iter())

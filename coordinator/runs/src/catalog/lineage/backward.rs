@@ -42,7 +42,7 @@ pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], origin: &str) -> R
     // Newer runs cannot have contributed, so they come last, as other producers only.
     let (newer, older) = runs.split_at(
         runs.iter()
-            .position(|it| it.as_str() == origin)
+            .position(|run| run.as_str() == origin)
             .unwrap_or(0),
     );
     let files = HashMap::new();
@@ -72,7 +72,7 @@ impl Backward<'_, '_> {
         // A composite repeats the outputs of its steps.
         for index in (0..run.steps.len())
             .rev()
-            .filter(|it| run.steps[*it].frame_count == 0)
+            .filter(|index| run.steps[*index].frame_count == 0)
         {
             if self.search.is_cut_short() {
                 return Ok(());
@@ -198,7 +198,7 @@ impl Backward<'_, '_> {
     fn note_location(&mut self, found: &[Data]) {
         for data in found {
             let known = self.search.response.artifact.as_ref();
-            if self.search.is_searched(data.hash()) && known.is_none_or(|it| it.hash_only) {
+            if self.search.is_searched(data.hash()) && known.is_none_or(|known| known.hash_only) {
                 let artifact = describe_layer(&data.layer);
                 if known.is_none() || !artifact.hash_only {
                     self.search.response.artifact = Some(artifact);

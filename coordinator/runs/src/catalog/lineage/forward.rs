@@ -9,12 +9,13 @@ use std::sync::Arc;
 use dagmar_api::artifacts::describe_layer;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::NodeRecord;
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{self, Layer, LayerContent};
 
-use super::step_io::{Data, RunSteps, hash_of, is_empty, returned_items, value_item};
+use super::step_io::{Data, Parameter, RunSteps, hash_of, is_empty, returned_items, value_item};
 use super::{STEPS_MAX, Search, add_producer};
 use crate::catalog::namespace::directory_name;
 use crate::recorded_inputs::{self, if_available};
@@ -94,7 +95,6 @@ impl Forward<'_, '_> {
         let step = &run.steps[index];
         let inputs = self.search.reader.inputs(run, index, trace)?;
         let mut read = self.with_files(run, inputs.data)?;
-        let mut items = Vec::new();
         if let Some(blob) = trace.and_then(|trace| trace.shared_inputs) {
             let files = self.search.reader.shared_inputs(blob)?;
             read.extend(
@@ -105,65 +105,87 @@ impl Forward<'_, '_> {
             );
         }
 
+        let mut items = self.derived_files(run, step, &read);
+        items.extend(self.derived_values(run, inputs.parameters));
+        if items.is_empty() {
+            return Ok(());
+        }
+
+        let hashes: HashSet<Digest> = read.iter().map(Data::hash).collect();
+        let outputs = self.derive(run, index, trace, &hashes)?;
+        let is_traced = trace.is_some_and(Trace::is_complete);
+        self.search
+            .add_step(run, Some(step), is_traced, [items, outputs]);
+        Ok(())
+    }
+
+    /// Describes what a step has read of the searched file and of the content derived from it.
+    fn derived_files(
+        &mut self,
+        run: &RunSteps,
+        step: &NodeRecord,
+        read: &[Data],
+    ) -> Vec<v1::LineageItem> {
+        let mut items = Vec::new();
         let mut listed = HashSet::new();
-        for data in &read {
+        for data in read {
             let hash = data.hash();
-            let is_searched = self.search.is_searched(data.hash());
-            let derived = self.derived.get(&hash).filter(|derived| {
-                derived
-                    .path
-                    .as_ref()
-                    .is_none_or(|it| data.kind == Kind::Data || data.is_named_like(it))
-            });
+            let is_searched = self.search.is_searched(hash);
             if is_searched {
                 self.search
                     .response
                     .artifact
                     .get_or_insert_with(|| describe_layer(&data.layer));
-            } else if self.is_at_path(run, data) && self.versions.insert(hash) {
-                let versions = &mut self.search.response.other_versions;
-                if versions.len() < STEPS_MAX && !run.credentials.contains(self.path) {
-                    let run_id = run.record.run_id.to_string();
-                    let step = format_step_path(&step.path);
-                    versions.push(v1::FileVersion {
-                        run_id,
-                        step,
-                        sha256: hash.to_string(),
-                    });
-                }
+            } else if self.is_at_path(run, data) {
+                self.add_other_version(run, step, hash);
             }
 
+            let derived = self.derived.get(&hash).filter(|derived| {
+                derived
+                    .path
+                    .as_ref()
+                    .is_none_or(|path| data.kind == Kind::Data || data.is_named_like(path))
+            });
             if (is_searched || derived.is_some()) && listed.insert((hash, &data.layer.path)) {
                 let mut item = data.to_item(&run.credentials);
-                for it in derived {
-                    add_producer(&mut item, &it.producer);
+                if let Some(derived) = derived {
+                    add_producer(&mut item, &derived.producer);
                 }
                 items.push(item);
             }
         }
+        items
+    }
 
-        for parameter in inputs.parameters {
+    fn add_other_version(&mut self, run: &RunSteps, step: &NodeRecord, hash: Digest) {
+        if !self.versions.insert(hash) {
+            return;
+        }
+        let versions = &mut self.search.response.other_versions;
+        if versions.len() < STEPS_MAX && !run.credentials.contains(self.path) {
+            versions.push(v1::FileVersion {
+                run_id: run.record.run_id.to_string(),
+                step: format_step_path(&step.path),
+                sha256: hash.to_string(),
+            });
+        }
+    }
+
+    /// Describes those parameters of a step that are derived from the searched file.
+    fn derived_values(&self, run: &RunSteps, parameters: Vec<Parameter>) -> Vec<v1::LineageItem> {
+        let mut items = Vec::new();
+        for parameter in parameters {
             let Some(provider) = parameter.provider else {
                 continue;
             };
-            let key = (run.steps[provider].path.to_string(), parameter.name);
+            let key = (run.steps[provider].path.to_string(), parameter.name.clone());
             if let Some(producer) = self.values.get(&key) {
-                let mut item = value_item(Kind::Value, &key.1, parameter.value.as_ref());
+                let mut item = value_item(Kind::Value, &parameter.name, parameter.value.as_ref());
                 add_producer(&mut item, producer);
                 items.push(item);
             }
         }
-
-        if !items.is_empty() {
-            let outputs = self.derive(run, index, trace, &read.iter().map(Data::hash).collect())?;
-            self.search.add_step(
-                run,
-                Some(step),
-                trace.is_some_and(Trace::is_complete),
-                [items, outputs],
-            );
-        }
-        Ok(())
+        items
     }
 
     /// Adds the files of interest that the step has got from these directories.
@@ -229,7 +251,7 @@ impl Forward<'_, '_> {
                     .reader
                     .tree(tree.root)?
                     .iter()
-                    .filter_map(|it| data.file(it))
+                    .filter_map(|entry| data.file(entry))
                 {
                     self.add_derived(&file, &producer, read);
                 }
@@ -264,7 +286,12 @@ impl Forward<'_, '_> {
         }
 
         let hash = data.hash();
-        if read.contains(&hash) && self.derived.get(&hash).is_some_and(|it| it.path.is_none()) {
+        if read.contains(&hash)
+            && self
+                .derived
+                .get(&hash)
+                .is_some_and(|known| known.path.is_none())
+        {
             return;
         }
         let path = (is_empty(hash) || read.contains(&hash)).then(|| data.layer.path.clone());
@@ -284,11 +311,14 @@ impl Forward<'_, '_> {
     /// Whether the project of a run had the searched content at its path.
     fn is_in_snapshot(&self, run: &RunSteps) -> Result<bool, Error> {
         let is_in_project = self.path.is_relative() && !self.path.as_os_str().is_empty();
-        let snapshot = recorded_inputs::snapshot(&run.record, None).filter(|_| is_in_project);
-        let (Some(root), mut is_found) = (snapshot, false) else {
+        if !is_in_project {
+            return Ok(false);
+        }
+        let Some(root) = recorded_inputs::snapshot(&run.record, None) else {
             return Ok(false);
         };
 
+        let mut is_found = false;
         if_available(tree::for_each_entry(
             self.search.reader.source,
             root,
@@ -296,7 +326,7 @@ impl Forward<'_, '_> {
             &mut |entry| {
                 is_found |= entry
                     .content()
-                    .is_some_and(|it| self.search.is_searched(it.hash));
+                    .is_some_and(|content| self.search.is_searched(content.hash));
                 Ok(())
             },
         ))?;
@@ -306,12 +336,11 @@ impl Forward<'_, '_> {
 
 /// The path of an input in the project. That of a `file` or `dir` parameter is where it was read.
 fn project_path(run: &RunSteps, data: &Data) -> PathBuf {
-    let mut origins = run
-        .record
-        .context
-        .data_paths
-        .iter()
-        .filter(|_| data.kind == Kind::Data);
+    if data.kind != Kind::Data {
+        return data.layer.path.clone();
+    }
+
+    let mut origins = run.record.context.data_paths.iter();
     let found = origins.find_map(|(name, origin)| {
         let inner = data.layer.path.strip_prefix(directory_name(name)).ok()?;
         let origin = Path::new(origin);

@@ -162,7 +162,8 @@ pub(crate) fn inputs_of(
             Origin::Parameter(parameter) => parameter.provider,
             Origin::Outside => None,
         };
-        item.producers.extend(producer.map(|it| run.reference(it)));
+        item.producers
+            .extend(producer.map(|index| run.reference(index)));
         item
     });
     Ok((items.collect(), omitted))
@@ -270,7 +271,8 @@ impl Search<'_> {
 }
 
 fn add_producer(item: &mut v1::LineageItem, producer: &str) {
-    if item.producers.len() < PRODUCERS_MAX && !item.producers.iter().any(|it| it == producer) {
+    if item.producers.len() < PRODUCERS_MAX && !item.producers.iter().any(|known| known == producer)
+    {
         item.producers.push(producer.to_owned());
     }
 }
@@ -283,7 +285,7 @@ fn has_prefix(hash: Digest, prefix: &[u8]) -> bool {
 fn parse_prefix(text: &str) -> Result<Vec<u8>, Error> {
     let digits: Option<Vec<u8>> = text
         .chars()
-        .map(|it| Some(it.to_digit(16)? as u8))
+        .map(|digit| Some(digit.to_digit(16)? as u8))
         .collect();
     digits
         .filter(|digits| digits.len() >= PREFIX_DIGITS_MIN)

@@ -26,7 +26,7 @@ use dagmar_storage::tree::{Layer, LayerContent, Tree};
 use crate::catalog::namespace::{DataFinder, directory_name, layer_at, may_hold_data};
 use crate::environments;
 use crate::recorded_inputs::{
-    CredentialPaths, PathOwner, given_values, if_available, initial_value,
+    CredentialPaths, GivenValue, PathOwner, given_values, if_available, initial_value,
 };
 
 /// The steps of one run are held in memory.
@@ -134,13 +134,49 @@ impl RunSteps {
             .find(is_match)
     }
 
+    /// Adds the collections of the maps around a step to `values`. An item of a map gets only its
+    /// own part of a collection, so this returns the path of the step's frame by the name of each.
+    fn add_collections<'a>(
+        &'a self,
+        index: usize,
+        given: &'a BTreeMap<Arc<str>, GivenValue>,
+        values: &mut BTreeMap<Arc<str>, Option<&'a Value>>,
+    ) -> HashMap<&'a str, &'a str> {
+        let path: &str = &self.steps[index].path;
+        let composites = self.graph.composites_around(path);
+        let frame_paths = path
+            .match_indices('.')
+            .skip(1)
+            .step_by(2)
+            .map(|(end, _)| &path[..end]);
+
+        let mut frames = HashMap::new();
+        for (composite, frame) in composites.into_iter().zip(frame_paths) {
+            let Some(items) = composite.items() else {
+                continue;
+            };
+            for name in items.source_names() {
+                let mut value = given.get(name).map(|parameter| &parameter.value);
+                let is_returned = self.provider(index, name, None).is_some();
+                if value.is_none() && !is_returned {
+                    value = initial_value(&self.record, name);
+                }
+                values.insert(name.into(), value);
+                if matches!(items.source, ItemSource::Parameter(_)) {
+                    frames.insert(name, frame);
+                }
+            }
+        }
+        frames
+    }
+
     /// The last task before `index` that has put each artifact, by its path and its hash.
     pub fn artifact_producers(&self, index: usize) -> HashMap<(PathBuf, Digest), usize> {
         let mut producers = HashMap::new();
         for (at, step) in self.steps[..index]
             .iter()
             .enumerate()
-            .filter(|it| it.1.frame_count == 0)
+            .filter(|(_, step)| step.frame_count == 0)
         {
             for artifact in artifacts_in(&step.outputs) {
                 let layer = Layer::from(&artifact);
@@ -164,6 +200,25 @@ impl RunSteps {
             .filter(|writer| self.steps[*writer].frame_count == 0)
             .collect()
     }
+}
+
+/// The values that a step may have used, by their names outside of it.
+fn used_values<'a>(
+    given: &'a BTreeMap<Arc<str>, GivenValue>,
+    trace: Option<&Trace>,
+) -> BTreeMap<Arc<str>, Option<&'a Value>> {
+    let complete_trace = trace.filter(|trace| trace.is_complete());
+    let is_used = |name: &str| {
+        complete_trace.is_none_or(|trace| {
+            let part = KeyPart::Value(name.to_owned());
+            trace.key.parts.contains_key(&part)
+        })
+    };
+    given
+        .iter()
+        .filter(|(name, _)| is_used(name))
+        .map(|(_, parameter)| (parameter.source.clone(), Some(&parameter.value)))
+        .collect()
 }
 
 impl Data {
@@ -198,7 +253,8 @@ impl Data {
             path: self.layer.path.join(&inner.path),
             content: inner.content.clone(),
         };
-        let selects = |patterns: &[PathPattern]| patterns.iter().any(|it| it.matches(&layer.path));
+        let selects =
+            |patterns: &[PathPattern]| patterns.iter().any(|pattern| pattern.matches(&layer.path));
         let is_selected = self.patterns.as_deref().is_none_or(selects);
         is_selected.then(|| Data {
             provider: self.provider,
@@ -250,7 +306,7 @@ pub(super) fn item(kind: Kind, name: String, value: String) -> v1::LineageItem {
 
 pub(super) fn value_item(kind: Kind, name: &str, value: Option<&Value>) -> v1::LineageItem {
     let text = value
-        .map(|it| describe_references(it).raw_json().to_owned())
+        .map(|value| describe_references(value).raw_json().to_owned())
         .unwrap_or_default();
     item(kind, name.to_owned(), shorten(text, VALUE_CHARS_MAX))
 }
@@ -312,7 +368,7 @@ fn add_traced(data: &mut Vec<Data>, files: impl Iterator<Item = Layer>) {
             layer.path.file_name().map(ToOwned::to_owned),
         )
     };
-    let declared: HashSet<_> = data.iter().map(|it| key(&it.layer)).collect();
+    let declared: HashSet<_> = data.iter().map(|known| key(&known.layer)).collect();
     data.extend(
         files
             .filter(|file| !declared.contains(&key(file)))
@@ -353,7 +409,9 @@ impl<'a> Reader<'a> {
             unfold(entry?, &mut |entry| {
                 match entry {
                     RunLogEntry::Node(step) => steps.push(step),
-                    RunLogEntry::Frame(frame) => _ = labels.insert(frame.path, frame.label),
+                    RunLogEntry::Frame(frame) => {
+                        labels.insert(frame.path, frame.label);
+                    }
                     RunLogEntry::Repeated(_) => {}
                 }
                 Ok::<(), Error>(())
@@ -370,7 +428,7 @@ impl<'a> Reader<'a> {
             for (key, _) in step
                 .outputs
                 .iter()
-                .filter(|it| OutputKind::Parameter.matches(&it.0))
+                .filter(|(key, _)| OutputKind::Parameter.matches(key))
             {
                 writers.entry(key.clone()).or_default().push(index);
             }
@@ -394,7 +452,7 @@ impl<'a> Reader<'a> {
         let trace = if_available(Trace::load(self.source, blob))?;
         let entries = trace
             .as_ref()
-            .map_or(0, |it| it.inputs.len() + it.writes.len());
+            .map_or(0, |trace| trace.inputs.len() + trace.writes.len());
         self.charge(WORK_PER_BLOB + entries * WORK_PER_ENTRY);
         Ok(trace)
     }
@@ -448,63 +506,23 @@ impl<'a> Reader<'a> {
         trace: Option<&Trace>,
     ) -> Result<Inputs, Error> {
         let step = &run.steps[index];
-        let mut inputs = Inputs::default();
         let given = given_values(&run.graph, &run.record, step);
         self.charge(given.len() * WORK_PER_ENTRY);
-        let is_used = |name: &str| {
-            trace
-                .filter(|trace| trace.is_complete())
-                .is_none_or(|trace| {
-                    trace
-                        .key
-                        .parts
-                        .contains_key(&KeyPart::Value(name.to_owned()))
-                })
-        };
 
-        let used = given.iter().filter(|(name, _)| is_used(name));
-        let mut values: BTreeMap<Arc<str>, Option<&Value>> = used
-            .map(|(_, it)| (it.source.clone(), Some(&it.value)))
-            .collect();
+        let mut values = used_values(&given, trace);
+        let frames = run.add_collections(index, &given, &mut values);
 
-        // An item of a map gets only its own part of the collection.
-        let mut frames = HashMap::new();
-        let ends = step
-            .path
-            .match_indices('.')
-            .skip(1)
-            .step_by(2)
-            .map(|(end, _)| &step.path[..end]);
-        for (composite, frame) in run
-            .graph
-            .composites_around(&step.path)
-            .into_iter()
-            .zip(ends)
-        {
-            let Some(items) = composite.items() else {
-                continue;
-            };
-            for name in items.source_names() {
-                let value = given.get(name).map(|it| &it.value);
-                let is_returned = run.provider(index, name, None).is_some();
-                let initial = initial_value(&run.record, name).filter(|_| !is_returned);
-                values.insert(name.into(), value.or(initial));
-                if matches!(items.source, ItemSource::Parameter(_)) {
-                    frames.insert(name, frame);
-                }
-            }
-        }
-
+        let mut inputs = Inputs::default();
         for (name, value) in values {
             let provider = run.provider(index, &name, value);
             let frame = frames
                 .get(&*name)
-                .map(|it| (*it, run.labels.get(*it).map_or("", |it| it)));
+                .map(|path| (*path, run.labels.get(*path).map_or("", |label| label)));
             let layers = match value {
                 Some(value) => self.layers(&name, value, frame)?,
                 None => Vec::new(),
             };
-            if layers.is_empty() || provider.is_some() && frame.is_none() {
+            if layers.is_empty() || (provider.is_some() && frame.is_none()) {
                 inputs.parameters.push(Parameter {
                     name,
                     value: value.cloned(),
@@ -512,9 +530,9 @@ impl<'a> Reader<'a> {
                 });
             }
 
-            let data = layers.into_iter().map(|it| Data {
+            let data = layers.into_iter().map(|layer| Data {
                 provider,
-                ..Data::new(Kind::Data, it)
+                ..Data::new(Kind::Data, layer)
             });
             inputs.data.extend(data);
         }
@@ -522,7 +540,10 @@ impl<'a> Reader<'a> {
         inputs.data.extend(artifacts_got(&run.graph, step));
         add_traced(
             &mut inputs.data,
-            trace.iter().flat_map(|it| &it.inputs).filter_map(read_file),
+            trace
+                .iter()
+                .flat_map(|trace| &trace.inputs)
+                .filter_map(read_file),
         );
         Ok(inputs)
     }
@@ -545,14 +566,16 @@ impl<'a> Reader<'a> {
 
         // A resident process and its step can both have read a file.
         let mut seen = HashSet::new();
-        data.retain(|it| seen.insert((it.kind, it.layer.path.clone(), it.hash())));
+        data.retain(|data| seen.insert((data.kind, data.layer.path.clone(), data.hash())));
         let mut items = Vec::new();
         let mut packages = BTreeSet::new();
         let mut system_files = 0;
         for data in data {
             let is_traced = matches!(data.kind, Kind::ProjectFile | Kind::ExternalFile);
             match PathOwner::of(&data.layer.path) {
-                PathOwner::Package { name, .. } if is_traced => _ = packages.insert(name),
+                PathOwner::Package { name, .. } if is_traced => {
+                    packages.insert(name);
+                }
                 PathOwner::PackageIndex | PathOwner::Python | PathOwner::System if is_traced => {
                     system_files += 1;
                 }
@@ -576,8 +599,8 @@ impl<'a> Reader<'a> {
             }
         }
 
-        for it in trace.connections.iter() {
-            add(Kind::Network, it.clone(), String::new());
+        for address in trace.connections.iter() {
+            add(Kind::Network, address.clone(), String::new());
         }
         let environment = environments::of_step(self.source, &run.record, &run.steps[index]);
         let environment = if_available(environment)?.flatten().unwrap_or_default();
@@ -585,7 +608,7 @@ impl<'a> Reader<'a> {
             let version = environment
                 .python
                 .as_ref()
-                .and_then(|it| it.packages.get(&name).cloned());
+                .and_then(|python| python.packages.get(&name).cloned());
             add(Kind::Package, name, version.unwrap_or_default());
         }
 
@@ -609,7 +632,7 @@ impl<'a> Reader<'a> {
         let mut data = Vec::from_iter(
             artifacts
                 .iter()
-                .map(|it| Data::new(Kind::Artifact, it.into())),
+                .map(|artifact| Data::new(Kind::Artifact, artifact.into())),
         );
         for (name, value) in values
             .iter()
@@ -618,14 +641,14 @@ impl<'a> Reader<'a> {
             data.extend(
                 self.find(name, value)?
                     .into_iter()
-                    .map(|it| Data::new(Kind::Data, it)),
+                    .map(|layer| Data::new(Kind::Data, layer)),
             );
         }
 
         let writes = trace.iter().flat_map(|trace| &trace.writes);
         add_traced(
             &mut data,
-            writes.filter_map(|it| traced_file(it.path.as_path(), &it.state)),
+            writes.filter_map(|write| traced_file(write.path.as_path(), &write.state)),
         );
         Ok(data)
     }
@@ -746,10 +769,10 @@ fn artifacts_got(graph: &Graph, step: &NodeRecord) -> Vec<Data> {
         .collect();
     let got = artifacts
         .iter()
-        .filter(|it| patterns.iter().any(|pattern| it.may_match(pattern)));
-    got.map(|it| Data {
+        .filter(|artifact| patterns.iter().any(|pattern| artifact.may_match(pattern)));
+    got.map(|artifact| Data {
         patterns: Some(patterns.clone()),
-        ..Data::new(Kind::Artifact, it.into())
+        ..Data::new(Kind::Artifact, artifact.into())
     })
     .collect()
 }

@@ -100,13 +100,12 @@ fn a_segment_matches_the_golden_file() {
         put("graph", b"bytes")?;
         let mut record = testing::record();
         record.initial_parameters = record.final_parameters.clone();
-        let (pipeline, segments, logs, binary_version) = Default::default();
         Ok(ArchiveManifest {
             record,
-            pipeline,
-            segments,
-            logs,
-            binary_version,
+            pipeline: String::new(),
+            segments: Vec::new(),
+            logs: Vec::new(),
+            binary_version: String::new(),
         })
     };
 

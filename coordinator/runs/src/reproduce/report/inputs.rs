@@ -85,12 +85,11 @@ impl<'a> InputAudit<'a> {
         let mut original_writes = HashMap::<_, Vec<_>>::new();
         for step in &old.steps {
             let writes = step.trace.iter().flat_map(|trace| &trace.writes);
-            let writes = writes.filter_map(|it| Some((it.state.hash()?, it.path.as_path())));
-            let artifacts = step
-                .artifacts
-                .iter()
-                .filter(|_| step.complete_trace().is_none());
-            let artifacts = artifacts.filter_map(|it| Some((it.content()?.hash, &*it.path)));
+            let writes =
+                writes.filter_map(|write| Some((write.state.hash()?, write.path.as_path())));
+            let artifacts = step.written_artifacts().iter();
+            let artifacts =
+                artifacts.filter_map(|entry| Some((entry.content()?.hash, &*entry.path)));
             for (hash, path) in writes.chain(artifacts) {
                 original_writes.entry(hash).or_default().push(path);
             }
@@ -103,7 +102,6 @@ impl<'a> InputAudit<'a> {
             .flat_map(RecordedTask::written)
             .collect();
         let is_in_place = new.record().context.code_snapshot.is_none();
-        let (written, snapshots, shared, checked) = Default::default();
         Ok(InputAudit {
             blobs,
             old,
@@ -114,10 +112,10 @@ impl<'a> InputAudit<'a> {
             possible_writes: possible_writes(blobs, &old.record().context)?,
             fresh_root: format!("live/{}/project", new.record().run_id).into(),
             results,
-            written,
-            snapshots,
-            shared,
-            checked,
+            written: HashSet::new(),
+            snapshots: HashMap::new(),
+            shared: HashMap::new(),
+            checked: HashSet::new(),
         })
     }
 
@@ -135,7 +133,7 @@ impl<'a> InputAudit<'a> {
         if let Some(trace) = step.complete_trace() {
             let baseline = self.baseline(original, trace)?;
             let pair = [
-                baseline.trace.and_then(|it| it.shared_inputs),
+                baseline.trace.and_then(|trace| trace.shared_inputs),
                 trace.shared_inputs,
             ];
             let shared = if self.checked.insert(pair) {
@@ -145,7 +143,7 @@ impl<'a> InputAudit<'a> {
             };
 
             let has_new_failure = step.node.status == NodeStatus::Failed
-                && original.is_some_and(|it| it.node.status == NodeStatus::Succeeded);
+                && original.is_some_and(|original| original.node.status == NodeStatus::Succeeded);
             let mut findings = BTreeMap::<_, BTreeSet<_>>::new();
             for input in trace.inputs.iter().chain(&shared.0) {
                 if let Some(finding) = self.examine(input, &baseline) {
@@ -153,7 +151,8 @@ impl<'a> InputAudit<'a> {
                         .entry(finding)
                         .or_default()
                         .insert(input.path.clone());
-                } else if let Some(path) = self.unlinked(input).filter(|_| baseline.trace.is_none())
+                } else if baseline.trace.is_none()
+                    && let Some(path) = self.unlinked(input)
                 {
                     findings
                         .entry(Finding::NotRecorded)
@@ -165,7 +164,7 @@ impl<'a> InputAudit<'a> {
             for write in trace
                 .writes
                 .iter()
-                .filter(|it| self.in_working_tree(&it.path).is_some())
+                .filter(|write| self.in_working_tree(&write.path).is_some())
             {
                 findings
                     .entry(Finding::UsedWorkingTree)
@@ -192,12 +191,10 @@ impl<'a> InputAudit<'a> {
             return None;
         }
         if let Observation::State(FileState::Credential(_)) = observed {
-            return match baseline
-                .has_observed(input)
-                .filter(|_| baseline.has_same_salt)
-            {
-                Some(is_same) => (!is_same).then_some(Finding::ChangedCredentials),
-                None => Some(Finding::UncomparedCredentials),
+            return match baseline.has_observed(input) {
+                Some(true) if baseline.has_same_salt => None,
+                Some(false) if baseline.has_same_salt => Some(Finding::ChangedCredentials),
+                _ => Some(Finding::UncomparedCredentials),
             };
         }
 
@@ -206,7 +203,7 @@ impl<'a> InputAudit<'a> {
             && is_data(&self.old.record().context, path)
             && baseline
                 .observations(path)
-                .any(|it| content_hash(it).is_some())
+                .any(|observation| content_hash(observation).is_some())
         {
             return Some(Finding::Missing);
         }
@@ -238,7 +235,7 @@ impl<'a> InputAudit<'a> {
         let root = path
             .as_path()
             .ancestors()
-            .find(|it| it.ends_with(&self.fresh_root))?;
+            .find(|ancestor| ancestor.ends_with(&self.fresh_root))?;
         let meant = TracedPath::new(Path::new("/").join(path.as_path().strip_prefix(root).ok()?));
         (is_data(&self.old.record().context, &meant) && meant.as_path().exists()).then_some(meant)
     }
@@ -304,7 +301,7 @@ impl<'a> InputAudit<'a> {
         let has_hash = |path: &Path| {
             baseline
                 .observations(&TracedPath::new(path))
-                .any(|it| content_hash(it) == Some(hash))
+                .any(|observation| content_hash(observation) == Some(hash))
         };
 
         let is_harmless = in_snapshot.is_some_and(|file| file.hash == hash)
@@ -323,7 +320,7 @@ impl<'a> InputAudit<'a> {
         // A relative path is in the original's project, wherever that is.
         let mut writes = self.original_writes.get(&hash).into_iter().flatten();
         let was_input = baseline.has_observed(input) == Some(true);
-        if writes.any(|written| path == *written || !was_input && path.ends_with(written)) {
+        if writes.any(|written| path == *written || (!was_input && path.ends_with(written))) {
             return Some(Finding::Contaminated);
         }
 
@@ -343,13 +340,13 @@ impl<'a> InputAudit<'a> {
         }
 
         let modified = fs::symlink_metadata(path)
-            .and_then(|it| it.modified())
+            .and_then(|metadata| metadata.modified())
             .ok()?;
-        let first = record
-            .context
-            .first_submit_time
-            .filter(|_| record.generation > 0);
-        if modified < clock::system(first.unwrap_or(record.submitted_at)) {
+        let first_submit_time = match record.context.first_submit_time {
+            Some(time) if record.generation > 0 => time,
+            _ => record.submitted_at,
+        };
+        if modified < clock::system(first_submit_time) {
             None
         } else if modified <= clock::system(record.ended_at?) {
             (has_untraced() && !is_in_virtual_environment(path)).then_some(Finding::Contaminated)
@@ -423,9 +420,9 @@ impl Baseline<'_> {
                     let names = listing
                         .names
                         .iter()
-                        .filter(|it| !it.as_bytes().starts_with(b"."));
+                        .filter(|name| !name.as_bytes().starts_with(b"."));
                     names
-                        .filter(|it| old.counts(it) && new.counts(it))
+                        .filter(|name| old.counts(name) && new.counts(name))
                         .cloned()
                         .collect::<Vec<_>>()
                 };
