@@ -19,7 +19,7 @@ use dagmar_common::value::Value;
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::tree::{self, Entry, EntryKind, StoredContents};
 use dagmar_storage::{BlobStore, hash, regular_file};
-use dagmar_worker::stages::task_directory;
+use dagmar_worker::task::location::task_directory;
 
 use crate::Project;
 

@@ -23,7 +23,8 @@ use dagmar_runs::SecretLookups;
 use dagmar_runs::dry_run::{CacheForecast, UNKNOWN_SECRET, initial_scope};
 use dagmar_storage::StoredItems;
 use dagmar_storage::trace::{KeyPart, StepKey};
-use dagmar_worker::stages::{CacheForecaster, CachePrediction, single_line};
+use dagmar_worker::error_text::single_line;
+use dagmar_worker::stages::{CacheForecaster, CachePrediction};
 
 use crate::StandaloneBackend;
 

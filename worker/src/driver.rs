@@ -41,6 +41,7 @@ use tenant_handle::{CHECK_INTERVAL, Phase, TenantHandle};
 use tokio::sync::oneshot;
 use tracing::{error, warn};
 
+use crate::error_text::error_text;
 use crate::eviction::Eviction;
 use crate::executor::disk_use::{DiskCulprit, TrialFiles};
 use crate::executor::gpus::GpuClaims;
@@ -48,7 +49,7 @@ use crate::executor::process::ExecutorConfig;
 use crate::limits::{TENANT_LOST_AFTER, TENANT_STALLED_AFTER};
 use crate::logs::segments::LogStore;
 use crate::run_as::StepRights;
-use crate::stages::{Stages, ended_trial, error_text};
+use crate::stages::{Stages, ended_trial};
 
 /// How long the tenants may take to end, which includes the grace period of their steps.
 const EXIT_TIMEOUT: Span = Span(2 * TERMINATION_GRACE_PERIOD.0);

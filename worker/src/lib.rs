@@ -1,12 +1,24 @@
 //! The worker: executors, task environments, records and logs around the agent.
+//!
+//! The modules, lowest first. Each uses only those that are listed before it.
+//!
+//! 1. The host: `limits`, `error_text`, `resources`, `parent_processes`, `pool_locks`,
+//!    `confinement`, `run_as`, `untrusted_files`, `remove_dir`.
+//! 2. Processes: `supervisor`, `step_socket`, `tracer_check`, `trial_records`, `cgroups`.
+//! 3. What a task is given and leaves: `python_packages`, `virtual_environment`, `task`,
+//!    `host_environment`, `logs`, `path_locks`, `container`.
+//! 4. The course of a trial: `stages`, `executor`, `container_broker`, `eviction`.
+//! 5. The program: `driver`, `daemon`, `reexec`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
 
 pub mod cgroups;
 mod confinement;
 pub mod container;
+pub mod container_broker;
 pub mod daemon;
 pub mod driver;
+pub mod error_text;
 pub mod eviction;
 pub mod executor;
 pub mod host_environment;
@@ -15,6 +27,7 @@ pub mod logs;
 pub mod parent_processes;
 pub mod path_locks;
 pub mod pool_locks;
+mod python_packages;
 pub mod reexec;
 pub mod remove_dir;
 pub mod resources;

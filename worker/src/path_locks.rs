@@ -29,7 +29,7 @@ pub use registry::PathLock;
 use registry::Registry;
 
 use crate::pool_locks;
-use crate::stages::task_directory;
+use crate::task::location::task_directory;
 
 /// Waiting steps poll, because overlapping patterns have no single lock to block on.
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);

@@ -36,6 +36,12 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// A supervisor that reads nothing for this long may have been stopped.
 const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// In a worker's directory: the events that its last daemon did not read.
+pub(crate) const UNREAD_FILE: &str = "unread";
+
+/// How long the supervisor of a killed daemon gets to write its last events.
+const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A call to the listener.
 #[derive(Debug)]
 pub enum SupervisorMessage<'a> {
@@ -576,6 +582,18 @@ impl Reader {
                 }
             }
         }
+    }
+}
+
+/// Waits until the supervisor of an earlier process has written its [`UNREAD_FILE`].
+pub(crate) fn wait_for_unread_file(root: &Path) {
+    let Ok(file) = File::open(root.join(UNREAD_FILE)) else {
+        return;
+    };
+    let deadline = Instant::now() + WRITER_TIMEOUT;
+    while flock(&file, FlockOperation::NonBlockingLockShared).is_err() && Instant::now() < deadline
+    {
+        std::thread::sleep(Duration::from_millis(2));
     }
 }
 

@@ -27,8 +27,7 @@ use serde::{Deserialize, Serialize};
 use self::integrity::PackageHashes;
 use self::local::{LocalPackage, PackageLink};
 use self::lockfile::LockFormat;
-use crate::host_environment::packages;
-use crate::{run_as, untrusted_files};
+use crate::{python_packages, run_as, untrusted_files};
 
 /// The first argument that makes a program the builder of an environment.
 pub const ARGUMENT: &str = "__virtual-environment";
@@ -190,7 +189,7 @@ impl VirtualEnvironment {
         let version = untrusted_files::read(&dir.join(VERSION_FILE), VERSION_BYTES_MAX).ok()?;
         Some(PythonInstallation {
             version: String::from_utf8_lossy(&version).trim().to_owned(),
-            packages: packages::installed(&packages::site_dirs(dir)),
+            packages: python_packages::installed(&python_packages::site_dirs(dir)),
             is_managed: true,
         })
     }

@@ -1,4 +1,4 @@
-//! The container executor: one client process per container, supervised like any other task.
+//! Containers of steps: one client process per container, supervised like any other task.
 //!
 //! The *client* is the worker binary, re-executed. It asks the engine for the container of one
 //! trial, forwards its output, and exits with its exit code. A second process, the *reaper*,
@@ -6,10 +6,10 @@
 //! its client, and the rest of the worker needs no knowledge of containers.
 //!
 //! Without an engine, or for an image that only it can run, the client starts Apptainer instead.
-//! The client of a namespace that has its own user cannot reach the engine, and asks its [`Broker`].
+//! The client of a namespace that has its own user cannot reach the engine, and asks its broker.
 
 mod apptainer;
-mod broker;
+mod brokered;
 mod client;
 mod engine;
 mod error;
@@ -24,15 +24,16 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-pub use broker::{BROKER_VARIABLE, Broker, engine_groups};
+pub use brokered::{BROKER_VARIABLE, Grant, SERVE_ARGUMENT};
 use dagmar_common::code_identity;
 use engine::Engine;
 use error::ContainerError;
 pub use images::local_image_id;
-pub use spec::{ContainerExecutor, ContainerSpec, hidden_paths};
+pub use mounts::MOUNTS_FILE;
+pub use spec::{ContainerLimits, ContainerSpec, hidden_paths};
 
-use crate::executor::LAUNCH_FAILED_EXIT_CODE;
 use crate::task::outputs;
+use crate::task::start_failure::LAUNCH_FAILED_EXIT_CODE;
 
 /// The first argument that makes a program the client of a container.
 pub const ARGUMENT: &str = "__container";
@@ -90,8 +91,8 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    if first == broker::SERVE_ARGUMENT {
-        let served = runtime.block_on(broker::serve(arguments));
+    if first == SERVE_ARGUMENT {
+        let served = runtime.block_on(brokered::serve(arguments));
         return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     let argv = arguments
@@ -122,11 +123,11 @@ async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerErr
     };
 
     let no_engine = match env::var_os(BROKER_VARIABLE) {
-        Some(socket) => match broker::request(Path::new(&socket), spec, argv.clone()).await? {
-            broker::Reply::Ended(exit) => {
+        Some(socket) => match brokered::request(Path::new(&socket), spec, argv.clone()).await? {
+            brokered::Reply::Ended(exit) => {
                 return exit.map_err(ContainerError::BrokerReply)?.report();
             }
-            broker::Reply::NoEngine(reason) => ContainerError::BrokerReply(reason),
+            brokered::Reply::NoEngine(reason) => ContainerError::BrokerReply(reason),
         },
         None => match Engine::connect().await {
             Ok(engine) => return client::run(&engine, spec, argv).await,

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::{env, io};
 
 use super::spec::ContainerSpec;
-use crate::stages::MOUNTS_FILE;
 use crate::task::{exported_variables, outputs, variables};
 
 /// Variables that name the trial's files to mount read-only.
@@ -15,6 +14,9 @@ const INPUT_FILES: [&str; 3] = ["DAGMAR_PARAMETERS", "DAGMAR_LISTS", "DAGMAR_FAI
 
 /// The variable that names the trial's output file, which is mounted writable.
 pub const OUTPUT: &str = "DAGMAR_OUTPUT";
+
+/// In a scratch directory: the paths of the inputs to mount in a container, each ended by NUL.
+pub const MOUNTS_FILE: &str = ".dagmar/mounts";
 
 pub struct Mount {
     pub source: Source,

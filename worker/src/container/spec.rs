@@ -4,15 +4,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
 use dagmar_common::graph::{MEMORY, SecretSource, Task, amount_of};
 use dagmar_supervisor::protocol::Limits;
 use serde::{Deserialize, Serialize};
 
 use super::ARGUMENT;
-use crate::executor::{Executor, TaskLaunch};
-use crate::stages::task_directory;
-use crate::task::variables;
 
 /// The name prefix of Dagmar's state directories.
 const STATE_PREFIX: &str = ".dagmar";
@@ -59,44 +55,7 @@ impl ContainerLimits {
     }
 }
 
-/// Runs a task in a container of Docker, Podman or Apptainer.
-pub struct ContainerExecutor;
-
-impl Executor for ContainerExecutor {
-    fn launcher(&self, launch: TaskLaunch<'_>) -> Vec<String> {
-        ContainerSpec::for_launch(launch).argv_prefix().into()
-    }
-}
-
 impl ContainerSpec {
-    fn for_launch(launch: TaskLaunch<'_>) -> ContainerSpec {
-        let TaskLaunch {
-            task,
-            project,
-            python,
-            limits,
-        } = launch;
-        let recorded = task
-            .environment
-            .env
-            .iter()
-            .find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
-        ContainerSpec {
-            image: task.environment.container.clone().unwrap_or_default(),
-            recorded_image: recorded.map(|(_, digest)| digest.clone()),
-            project: project.to_owned(),
-            working_dir: task_directory(task, project),
-            hidden: hidden_paths(task, project),
-            library: python.library().to_owned(),
-            library_source: python
-                .library_to_mount()
-                .unwrap_or_else(|_| python.library().to_owned()),
-            tools: None,
-            variables: variables::declared_by(task),
-            limits: ContainerLimits::new(task, limits),
-        }
-    }
-
     /// The prefix of the client's command line; the task's command follows.
     pub fn argv_prefix(&self) -> [String; 3] {
         // The supervisor starts the client, so this resolves to the supervisor's binary.

@@ -21,9 +21,9 @@ use tonic::Streaming;
 
 use super::known_coordinators::KnownCoordinators;
 use super::{DaemonEvent, logs, send_event};
+use crate::error_text::single_line;
 use crate::eviction::Eviction;
 use crate::logs::segments::LogStore;
-use crate::stages::single_line;
 
 /// The delay after a failed connection; it doubles up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);

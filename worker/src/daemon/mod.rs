@@ -50,10 +50,10 @@ use tokio::sync::{oneshot, watch};
 use users::TaskUsers;
 
 use crate::driver::{DriverOutput, TenantParts, TenantSource, WorkerDriver};
+use crate::error_text::single_line;
 use crate::eviction::Eviction;
 use crate::resources;
 use crate::run_as::{self, StepRights};
-use crate::stages::single_line;
 use crate::task::secret_grants::SecretGrants;
 
 /// The longest sleep of the loop, which also checks the health of the host.

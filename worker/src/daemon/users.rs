@@ -16,7 +16,7 @@ use rustix::process::{Gid, geteuid};
 
 use super::WorkerArguments;
 use crate::confinement::{ACCOUNT_FILES, Overlay};
-use crate::container;
+use crate::container_broker::engine_groups;
 use crate::run_as::{RunAs, set_mode};
 use crate::task::homes::HOMES_DIR;
 
@@ -128,7 +128,7 @@ impl TaskUsers {
         if id.is_confined() {
             // These would lead to the files of other namespaces, directly or through root.
             let mut forbidden: Vec<u32> = self.named.values().map(|other| other.gid).collect();
-            forbidden.extend(group_ids(&["root", "docker"]).chain(container::engine_groups()));
+            forbidden.extend(group_ids(&["root", "docker"]).chain(engine_groups()));
             user.groups
                 .retain(|group| !forbidden.contains(&group.as_raw()));
         }

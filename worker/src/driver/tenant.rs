@@ -21,18 +21,18 @@ use super::cpu_weight::CpuWeight;
 use super::mailbox::{Exit, Mailbox, Report, Request, TenantError};
 use super::recovery::Recovery;
 use super::room::Holdings;
-use crate::container::Broker;
+use crate::container_broker::Broker;
+use crate::error_text::error_text;
 use crate::eviction::Eviction;
+use crate::executor::TrialReport;
 use crate::executor::gpus::GpuClaims;
 use crate::executor::process::{Admitted, ExecutorConfig, TrialRunner};
 use crate::executor::residents::{Assignment, Residents};
-use crate::executor::{TrialReport, spawn_failure_outcome};
 use crate::logs::segments::LogStore;
 use crate::run_as::StepRights;
-use crate::stages::{
-    ExecutorLink, StagedTrial, Stages, ended_trial, error_text, is_staging_failure,
-};
+use crate::stages::{ExecutorLink, StagedTrial, Stages, ended_trial, is_staging_failure};
 use crate::task::homes::HOME_IDLE_TIME;
+use crate::task::start_failure::spawn_failure_outcome;
 
 /// The delay before restarting a supervisor that exited during startup.
 const RESTART_DELAY: Duration = Duration::from_millis(250);

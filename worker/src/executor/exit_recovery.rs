@@ -4,37 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use dagmar_common::ids::Fence;
 use dagmar_supervisor::protocol::{Event, ExitCause, Exited, FrameReader, OutputHeader, Started};
-use rustix::fs::{FlockOperation, flock};
 
 use super::journal::JournalEntry;
 use super::listener::Listener;
 use super::process::{ExecutorConfig, restore_running};
 use super::trials::{Shared, TrialReport};
-use crate::supervisor::SupervisorMessage;
+use crate::supervisor::{SupervisorMessage, UNREAD_FILE};
 use crate::task::exported_variables;
 use crate::trial_records::OpenTrial;
-
-/// The name of the file in a worker's directory.
-pub const FILE: &str = "unread";
-
-/// How long the supervisor of a killed daemon gets to write its last events.
-const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Waits until the supervisor of an earlier process has written the file.
-pub fn wait_for_writer(root: &Path) {
-    let Ok(file) = File::open(root.join(FILE)) else {
-        return;
-    };
-    let deadline = Instant::now() + WRITER_TIMEOUT;
-    while flock(&file, FlockOperation::NonBlockingLockShared).is_err() && Instant::now() < deadline
-    {
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
 
 /// Turns the exits in the file into outcomes, so that these trials do not run again. A trial is
 /// recovered only if its events are complete from start to exit and it publishes no files.
@@ -45,7 +25,7 @@ pub fn recover(
     shared: &Arc<Shared>,
     listener: &mut Listener,
 ) {
-    let path = config.root.join(FILE);
+    let path = config.root.join(UNREAD_FILE);
     let mut started_fences = BTreeSet::new();
     let mut exited_fences = BTreeSet::new();
     for_each_event(&path, |event| match event {

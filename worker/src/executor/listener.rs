@@ -20,12 +20,13 @@ use rustix::io::Errno;
 use tracing::{debug, error, info, warn};
 
 use super::step_limits;
-use super::trials::{RunningTrial, Shared, TrialReport, spawn_failure_outcome};
+use super::trials::{RunningTrial, Shared, TrialReport};
 use crate::logs::segments::FinishedLog;
 use crate::logs::tail::Tail;
 use crate::logs::{LogStream, LogText};
 use crate::stages::{EndedTrial, names_data};
 use crate::supervisor::SupervisorMessage;
+use crate::task::start_failure::spawn_failure_outcome;
 use crate::task::{outputs, secrets};
 use crate::trial_records::RecordedProcess;
 

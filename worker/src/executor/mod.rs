@@ -6,6 +6,7 @@
 
 mod backlog;
 mod command_line;
+mod container;
 pub(crate) mod disk_use;
 mod exit_recovery;
 pub mod gpus;
@@ -20,18 +21,13 @@ mod trials;
 
 use std::path::Path;
 
+use container::ContainerExecutor;
 use dagmar_common::graph::Task;
 use dagmar_supervisor::protocol::Limits;
-pub(crate) use exit_recovery::wait_for_writer;
 pub use step_limits::StepLimits;
 pub use trials::TrialReport;
-pub(crate) use trials::spawn_failure_outcome;
 
-use crate::container::ContainerExecutor;
 use crate::task::python::PythonSdk;
-
-/// The exit code of a step that its executor could not start. Docker's client has the same.
-pub(crate) const LAUNCH_FAILED_EXIT_CODE: u8 = 125;
 
 /// A task that is about to start.
 #[derive(Clone, Copy)]
@@ -51,12 +47,6 @@ pub trait Executor {
     /// This is called on the tenant's thread and must not block. Slow work belongs in the launcher,
     /// which forwards output, exit code and SIGTERM for as long as the command runs.
     fn launcher(&self, launch: TaskLaunch<'_>) -> Vec<String>;
-
-    /// Whether the supervisor sees every process of the task. Only then can the task be forked from
-    /// a warm interpreter, and its workspace be reused.
-    fn is_direct(&self) -> bool {
-        false
-    }
 }
 
 /// Runs the command itself.
@@ -66,14 +56,10 @@ impl Executor for ProcessExecutor {
     fn launcher(&self, _: TaskLaunch<'_>) -> Vec<String> {
         Vec::new()
     }
-
-    fn is_direct(&self) -> bool {
-        true
-    }
 }
 
 /// The executor that a task selects.
-pub fn for_task(task: &Task) -> &dyn Executor {
+fn for_task(task: &Task) -> &dyn Executor {
     match &task.environment.executor {
         Some(plugin) => plugin,
         None => built_in(task),

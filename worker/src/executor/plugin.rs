@@ -13,9 +13,10 @@ use dagmar_common::plugin::Plugin;
 use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
 use serde_json::{Value as Json, json};
 
-use super::{Executor, LAUNCH_FAILED_EXIT_CODE, TaskLaunch};
+use super::{Executor, TaskLaunch};
 use crate::run_as;
-use crate::stages::task_directory;
+use crate::task::location::task_directory;
+use crate::task::start_failure::LAUNCH_FAILED_EXIT_CODE;
 use crate::task::variables;
 
 /// The first argument that makes this program the launcher.

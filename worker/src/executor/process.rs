@@ -43,10 +43,11 @@ use super::trials::{RunningTrial, Shared, TrialReport, Trials};
 use super::{TaskLaunch, exit_recovery};
 use crate::logs::metrics::MetricFile;
 use crate::logs::segments::LogStore;
-use crate::stages::{Attempt, Attempts, EndedTrial, Workspace, returns_data, task_directory};
-use crate::supervisor::{SupervisorClient, SupervisorMark};
+use crate::stages::{Attempt, Attempts, EndedTrial, Workspace, returns_data};
+use crate::supervisor::{SupervisorClient, SupervisorMark, wait_for_unread_file};
 use crate::task::environment::TrialEnvironment;
 use crate::task::homes::{RunHome, RunHomes};
+use crate::task::location::{runs_directly, task_directory};
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::secrets::TaskSecrets;
@@ -130,7 +131,7 @@ impl TrialRunner {
     ) -> io::Result<Self> {
         let journal = config.root.join(journal::FILE);
         let records_path = config.root.join(trial_records::FILE);
-        exit_recovery::wait_for_writer(&config.root);
+        wait_for_unread_file(&config.root);
         let starts = journal::read(&journal).map_err(with_path(&journal))?;
         let mut leftovers = Leftovers::read(&records_path).map_err(with_path(&records_path))?;
         let killed = leftovers.sweep();
@@ -613,7 +614,7 @@ impl TrialRunner {
     fn tracer_report(&self, trials: &Trials, start: &StartTrial) -> Option<PathBuf> {
         let task = &start.task;
         // A debugger needs ptrace itself.
-        if !task.is_traced() || !super::for_task(task).is_direct() || self.terminal.is_some() {
+        if !task.is_traced() || !runs_directly(task) || self.terminal.is_some() {
             return None;
         }
         let output = trials.environments.output_path(start.name.run, start.fence);

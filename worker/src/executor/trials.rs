@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use dagmar_common::graph::{ParameterKinds, Return, Task};
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::{ExitReason, Outcome, StartTrial, StartedTrial, TrialStatus};
+use dagmar_common::lease::{Outcome, StartTrial, StartedTrial};
 use dagmar_common::scope::Scope;
-use dagmar_common::time::{Span, WallTime};
-use dagmar_daemon::{clock, spawn_thread};
+use dagmar_common::time::WallTime;
+use dagmar_daemon::spawn_thread;
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::{Limits, Request, RequestBatch};
 use dagmar_supervisor::sync::lock;
@@ -258,19 +258,5 @@ impl Trials {
             }
         });
         self.journal.add(entries.collect())
-    }
-}
-
-/// The outcome of a trial whose process could not be started.
-pub(crate) fn spawn_failure_outcome(fence: Fence, text: &str, errno: i32) -> Outcome {
-    Outcome {
-        fence,
-        status: TrialStatus::Failed(ExitReason::NotStarted(errno)),
-        started_at: clock::wall(),
-        duration: Span::default(),
-        outputs: Vec::new(),
-        log: None,
-        last_lines: text.into(),
-        usage: None,
     }
 }

@@ -15,9 +15,9 @@ use dagmar_storage::files::{AtomicFile, Durability};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
-use super::{Stamp, StepLocation, Watched, packages};
+use super::{Stamp, StepLocation, Watched};
 use crate::task::warm_start::version_files;
-use crate::{run_as, untrusted_files};
+use crate::{python_packages, run_as, untrusted_files};
 
 /// Prints the version, the executable, and the site directories, including those that `pip` has yet
 /// to create. It imports nothing that the working directory could shadow.
@@ -125,7 +125,7 @@ impl Interpreter {
             for dir in dirs.iter() {
                 watched.add(dir);
             }
-            packages::installed(&dirs)
+            python_packages::installed(&dirs)
         });
         Some(PythonInstallation {
             version: probe.version,

@@ -6,7 +6,6 @@
 //! paths changes.
 
 mod interpreter;
-pub mod packages;
 
 use std::ffi::OsString;
 use std::fs;
@@ -18,8 +17,9 @@ use dagmar_common::host_environment::{HostEnvironment, PythonInstallation};
 use serde::{Deserialize, Serialize};
 
 use self::interpreter::Interpreter;
+use crate::task::location::runs_directly;
 use crate::virtual_environment::VirtualEnvironment;
-use crate::{executor, run_as, untrusted_files};
+use crate::{python_packages, run_as, untrusted_files};
 
 const OS_RELEASE_FILES: [&str; 2] = ["/etc/os-release", "/usr/lib/os-release"];
 /// The name of a system that has none of these files, as their specification has it.
@@ -77,7 +77,7 @@ impl EnvironmentSource {
         if let Some(managed) = managed {
             return EnvironmentSource::Managed(managed.dir().to_owned());
         }
-        if !executor::for_task(task).is_direct() {
+        if !runs_directly(task) {
             return EnvironmentSource::Reported {
                 is_container: task.environment.executor.is_none(),
             };
@@ -99,7 +99,7 @@ impl EnvironmentSource {
         let python = match self {
             EnvironmentSource::Host(interpreter) => interpreter.describe(location, watched),
             EnvironmentSource::Managed(dir) => run_as::impersonate(|| {
-                for dir in packages::site_dirs(dir).iter() {
+                for dir in python_packages::site_dirs(dir).iter() {
                     watched.add(dir);
                 }
                 VirtualEnvironment::installation(dir)
@@ -166,7 +166,7 @@ fn read_report(file: &Path) -> Option<HostEnvironment> {
     let packages = entries
         .iter()
         .rev()
-        .filter_map(|entry| packages::parse_entry(entry))
+        .filter_map(|entry| python_packages::parse_entry(entry))
         .collect();
     let python = PythonInstallation {
         version,

@@ -8,7 +8,7 @@ use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 use super::claim::Claim;
-use crate::executor::wait_for_writer;
+use crate::supervisor::wait_for_unread_file;
 
 const EXTENSION: &str = "claim";
 /// The file that is locked while claims are read and added.
@@ -130,7 +130,7 @@ fn read(path: &Path) -> io::Result<Option<Claim>> {
             }) = entry
             {
                 // The step of a killed run may write until its supervisor has killed it, too.
-                wait_for_writer(&worker);
+                wait_for_unread_file(&worker);
             }
             Ok(None)
         }

@@ -10,14 +10,13 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use dagmar_common::data::{self, DataRef};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Function, Task, TaskCommand};
+use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
 use dagmar_common::lease::StartTrial;
 use dagmar_common::python_objects::has_views;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::format_step_reference;
-use dagmar_common::template::Template;
 use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
 use dagmar_supervisor::packed::PackedStrings;
@@ -32,15 +31,16 @@ use super::resident_files::ResidentFiles;
 use super::returned_paths::ReturnedPaths;
 use super::shared_inputs::InputGuard;
 use super::workspaces::Workspaces;
+use crate::container::MOUNTS_FILE;
 use crate::limits::REQUESTED_PATTERNS_BYTES_MAX;
 use crate::remove_dir::remove_all;
+use crate::task::environment::{InputPaths, gets_paths, has_placeholders};
+use crate::task::location::runs_directly;
 use crate::task::parameters::{self, Parameters, WriteError};
 use crate::task::value_reader::ValueReader;
 use crate::task::variables::{DATA_SOCKET, DATA_TOKEN, SCRATCH};
-use crate::{executor, run_as, untrusted_files};
+use crate::{run_as, untrusted_files};
 
-/// In a scratch directory: the paths of the inputs to mount in a container, each ended by NUL.
-pub const MOUNTS_FILE: &str = ".dagmar/mounts";
 /// In a scratch directory: the Python objects that the step has pickled.
 pub const OBJECTS_SUBDIR: &str = ".dagmar/objects";
 /// In a scratch directory: hard links to the files that the step's code has put, since the code may
@@ -330,9 +330,9 @@ impl Attempts {
         attempt
     }
 
-    /// Replaces the references to files and directories by their paths.
-    pub fn with_paths(&self, value: &Value) -> Value {
-        self.0.inputs.with_paths(value)
+    pub fn input_paths(&self) -> InputPaths {
+        let workspaces = self.0.clone();
+        Arc::new(move |value: &Value| workspaces.inputs.with_paths(value))
     }
 
     /// Answers the requests of adopted trials. Call it when all are adopted.
@@ -545,26 +545,12 @@ impl Workspaces {
     }
 }
 
-/// Whether a task finds paths in its parameters. A function finds the references, and asks for
-/// those that it needs.
-pub fn gets_paths(task: &Task) -> bool {
-    !matches!(task.function, Function::Process(TaskCommand::Python(_)))
-}
-
-/// Whether a task's `env` has placeholders, which may stand for paths.
-pub fn has_placeholders(task: &Task) -> bool {
-    task.environment
-        .env
-        .iter()
-        .any(|(_, text)| Template(text).placeholders().next().is_some())
-}
-
 /// Whether a trial may have inputs to unpack before it starts. Nothing can be mounted in a running
 /// container, so there a function gets all of them, too.
 pub(super) fn may_need_inputs(start: &StartTrial) -> bool {
     let mut has_data = false;
     let task = &start.task;
-    if gets_paths(task) || has_placeholders(task) || !executor::for_task(task).is_direct() {
+    if gets_paths(task) || has_placeholders(task) || !runs_directly(task) {
         parameters::for_each_given(start, &mut |_, value| {
             has_data |= may_hold_data(start, value)
         });

@@ -27,8 +27,9 @@ use tracing::warn;
 use super::catalog_get::parse_pattern;
 use super::catalog_put::{OutputWriter, PutSource};
 use super::matches::{Match, Matches};
+use super::spawn_stage_thread;
 use super::workspaces::{Workspaces, is_staging_failure};
-use super::{spawn_stage_thread, task_directory};
+use crate::task::location::task_directory;
 use crate::{run_as, untrusted_files};
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);

@@ -19,6 +19,7 @@ use super::project_copy::ProjectCopy;
 use super::workspaces::{PreparedWorkspace, Workspaces, trial_of};
 use crate::path_locks::PathLock;
 use crate::run_as;
+use crate::task::location::runs_directly;
 
 /// A job owns the path lock of its trial, so the lock stays held even if the trial is abandoned.
 pub(super) enum Job {
@@ -199,7 +200,7 @@ fn publish(
     }
 
     drop(lock);
-    let is_reusable = has_succeeded && crate::executor::for_task(&ended.task).is_direct();
+    let is_reusable = has_succeeded && runs_directly(&ended.task);
     if let Some(workspace) = &mut ended.workspace {
         workspace.is_reusable &= is_reusable;
     }

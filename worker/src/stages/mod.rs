@@ -35,7 +35,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-pub use attempts::{Attempt, Attempts, MOUNTS_FILE, gets_paths, has_placeholders};
+pub use attempts::{Attempt, Attempts};
 pub use cache::{CacheForecaster, CachePrediction, ExecutorLink, SESSION_VARIABLES};
 pub use catalog_get::select_artifacts;
 pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
@@ -60,8 +60,9 @@ pub use resident_files::ResidentFiles;
 pub use returned_data::{names_data, returns_data};
 pub use spare_inputs::{keep_spare_inputs, spare_inputs_dir};
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
-pub use workspaces::{error_text, is_staging_failure, is_transient, single_line};
+pub use workspaces::{is_staging_failure, is_transient};
 
+use crate::error_text::error_text;
 use crate::path_locks::PathLocks;
 use crate::task::homes::HOMES_DIR;
 use crate::task::secret_cache::SecretCaches;
@@ -635,14 +636,6 @@ pub fn ended_trial(input: &AgentInput) -> Option<Fence> {
         | AgentInput::StagingFailed { fence, .. } => Some(*fence),
         _ => None,
     }
-}
-
-/// The directory in which a task runs.
-pub fn task_directory(task: &Task, base: &Path) -> PathBuf {
-    task.environment
-        .working_dir
-        .as_ref()
-        .map_or_else(|| base.to_owned(), |working_dir| base.join(working_dir))
 }
 
 #[cfg(test)]

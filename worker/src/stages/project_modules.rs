@@ -29,8 +29,8 @@ use dagmar_supervisor::sync::lock;
 use rustix::time::{ClockId, clock_gettime};
 use writers::{Nanos, Writers};
 
-use super::task_directory;
 use super::workspaces::Workspaces;
+use crate::task::location::task_directory;
 use crate::task::variables::SNAPSHOT;
 
 const NANOS_PER_SECOND: Nanos = 1_000_000_000;

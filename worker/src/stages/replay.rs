@@ -24,11 +24,11 @@ use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
 use dagmar_supervisor::sync::lock;
 use rustix::io::Errno;
 
-use super::task_directory;
 use super::workspaces::{PreparedWorkspace, Workspaces};
-use crate::executor::spawn_failure_outcome;
 use crate::run_as;
+use crate::task::location::task_directory;
 use crate::task::parameters;
+use crate::task::start_failure::spawn_failure_outcome;
 
 /// The limit of each list in the status of a step.
 const LISTED_MAX: usize = 20;

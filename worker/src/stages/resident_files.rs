@@ -23,9 +23,11 @@ use dagmar_supervisor::sync::lock;
 use super::jobs::Job;
 use super::matches::{Match, Matches};
 use super::shared_inputs::InputGuard;
-use super::workspaces::{PreparedWorkspace, Workspaces, single_line};
-use super::{Stages, Workspace, task_directory};
+use super::workspaces::{PreparedWorkspace, Workspaces};
+use super::{Stages, Workspace};
+use crate::error_text::single_line;
 use crate::run_as;
+use crate::task::location::task_directory;
 use crate::virtual_environment::ResolvedEnvironment;
 
 /// The files of one pool of resident processes. They are given up with this value.

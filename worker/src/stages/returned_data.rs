@@ -28,8 +28,9 @@ use super::matches::Match;
 use super::returned_paths::PathOrigin;
 use super::shared_inputs::InputGuard;
 use super::workspaces::Workspaces;
+use crate::run_as;
+use crate::task::location::runs_directly;
 use crate::task::secrets::mask_path;
-use crate::{executor, run_as};
 
 /// Whether a task declares that it returns something for the store.
 pub fn returns_data(task: &Task) -> bool {
@@ -157,7 +158,7 @@ impl Returner<'_> {
         json: &Json,
     ) -> Result<DataRef, Error> {
         // Elsewhere, equal paths can be different files.
-        if executor::for_task(self.task).is_direct()
+        if runs_directly(self.task)
             && let Ok(origin) = PathOrigin::deserialize(&json["origin"])
         {
             self.workspaces

@@ -19,6 +19,7 @@ use dagmar_storage::tree::{Entry, Tree};
 use tempfile::TempDir;
 
 use super::*;
+use crate::task::location::task_directory;
 use crate::testing;
 
 const TEXT: &[u8] = b"1,2\n";

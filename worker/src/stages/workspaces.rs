@@ -40,11 +40,13 @@ use super::returned_data::Returner;
 use super::shared_inputs::{InputGuard, SharedInputs};
 use super::{
     EndedTrial, RemoteStore, Workspace, catalog_put, large_values, returned_data, select_artifacts,
-    task_directory, unstored_files,
+    unstored_files,
 };
+use crate::error_text::{error_text, single_line};
 use crate::limits::{LOAD_TIMEOUT, LOADED_BYTES_MAX};
 use crate::remove_dir::remove_all;
 use crate::run_as;
+use crate::task::location::task_directory;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::secrets::mask_value;
 use crate::virtual_environment::{self, ResolvedEnvironment, VirtualEnvironment};
@@ -720,17 +722,4 @@ pub fn is_transient(error: &Error) -> bool {
 /// is one of the step, such as a file that nobody has put, and would be the same on every worker.
 pub fn is_staging_failure(error: &Error) -> bool {
     is_transient(error) || matches!(error.code, Code::Storage | Code::Internal)
-}
-
-/// Formats an error for the last lines of a step. Lists of failed steps show only the last line.
-pub fn error_text(context: &str, error: &Error) -> String {
-    format!("{context}: {}", single_line(error))
-}
-
-pub fn single_line(error: &Error) -> String {
-    let details = error.details.iter().map(|detail| format!("; {detail}"));
-    let help = error.help.iter().map(|help| format!("; try: {help}"));
-    details
-        .chain(help)
-        .fold(error.message.clone(), |line, part| line + &part)
 }

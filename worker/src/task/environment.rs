@@ -22,21 +22,22 @@ use dagmar_common::limits::{ENVIRONMENT_BYTES_MAX, INLINE_ARGUMENTS_BYTES_MAX};
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
-use dagmar_common::template::TemplateError;
+use dagmar_common::template::{Template, TemplateError};
 use dagmar_common::value::Value;
 use dagmar_common::{large_value, trace_ids};
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 
+use super::location::runs_directly;
 use super::parameters::{Parameters, WriteError};
 use super::python::STARTUP_DIR;
 use super::thread_counts::ThreadCounts;
 use super::value_reader::ValueReader;
 use super::variables::{ARGUMENTS, METRICS, ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
 use super::{exported_variables, outputs, parameters};
+use crate::error_text::error_text;
 use crate::remove_dir::remove_all;
 use crate::run_as;
-use crate::stages::{Attempts, error_text, gets_paths, has_placeholders};
 
 /// The number of shared environments above which unused ones are dropped, all at once. The next
 /// trial of such a scope builds its environment again.
@@ -50,6 +51,9 @@ pub(super) const PYTHON_PATH: &str = "PYTHONPATH";
 
 /// The id of the environment that all others extend.
 pub(super) const BASE_ID: u32 = 1;
+
+/// Replaces the references to files and directories in a value by their paths.
+pub type InputPaths = Arc<dyn Fn(&Value) -> Value + Send + Sync>;
 
 /// The key of a shared environment: one run and one scope.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -81,7 +85,7 @@ pub struct Environments {
     /// The latest environment outside of maps. The next step often has a few parameters more.
     latest: Option<ScopeKey>,
     read_large_value: large_value::LargeValueReader,
-    attempts: Option<Attempts>,
+    input_paths: Option<InputPaths>,
     /// Whether tracing is configured, in which case steps are given their parent span.
     is_traced: bool,
     is_on_cluster: bool,
@@ -192,7 +196,7 @@ impl Environments {
             by_key: HashMap::new(),
             latest: None,
             read_large_value,
-            attempts: None,
+            input_paths: None,
             is_traced,
             is_on_cluster: false,
             thread_counts,
@@ -207,16 +211,15 @@ impl Environments {
         }
     }
 
-    /// Reads the texts of large values with this reader, and takes the paths of inputs from
-    /// `attempts`.
+    /// Reads the texts of large values, and finds the paths of inputs, with these functions.
     pub fn with_data(
         self,
         read_large_value: large_value::LargeValueReader,
-        attempts: Option<Attempts>,
+        input_paths: Option<InputPaths>,
     ) -> Self {
         Environments {
             read_large_value,
-            attempts,
+            input_paths,
             ..self
         }
     }
@@ -611,9 +614,9 @@ impl Environments {
     }
 
     fn with_paths(&self, value: &Value) -> Value {
-        self.attempts
+        self.input_paths
             .as_ref()
-            .map_or_else(|| value.clone(), |attempts| attempts.with_paths(value))
+            .map_or_else(|| value.clone(), |input_paths| input_paths(value))
     }
 
     /// The texts of large values get their paths when they are read.
@@ -811,7 +814,7 @@ fn has_own_variables(task: &Task, extra_variables: &[(String, Vec<u8>)]) -> bool
 }
 
 fn has_startup_modules(task: &Task) -> bool {
-    task.is_traced() && crate::executor::for_task(task).is_direct()
+    task.is_traced() && runs_directly(task)
 }
 
 fn python_path_in(entries: &PackedStrings) -> Option<Vec<u8>> {
@@ -855,6 +858,20 @@ pub fn gets_variables(task: &Task) -> bool {
         return true;
     };
     task.cache.is_none() && function.conversion != ValueConversion::None
+}
+
+/// Whether a task finds paths in its parameters. A function finds the references, and asks for
+/// those that it needs.
+pub fn gets_paths(task: &Task) -> bool {
+    !matches!(task.function, Function::Process(TaskCommand::Python(_)))
+}
+
+/// Whether a task's `env` has placeholders, which may stand for paths.
+pub fn has_placeholders(task: &Task) -> bool {
+    task.environment
+        .env
+        .iter()
+        .any(|(_, text)| Template(text).placeholders().next().is_some())
 }
 
 /// Why a large value cannot be read. `InvalidData` means that this is permanent.

@@ -3,6 +3,7 @@
 pub mod environment;
 pub mod exported_variables;
 pub mod homes;
+pub mod location;
 pub mod output_error;
 pub mod outputs;
 pub mod parameters;
@@ -12,6 +13,7 @@ pub mod secret_cache;
 pub mod secret_grants;
 pub mod secrets;
 mod shell_words;
+pub(crate) mod start_failure;
 pub mod thread_counts;
 pub mod value_reader;
 pub mod variables;

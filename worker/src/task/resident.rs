@@ -5,6 +5,7 @@ use dagmar_common::python_objects::EXPRESSION_KEY;
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 
+use super::location::runs_directly;
 use super::parameters::Parameters;
 
 /// Names in `with`, as in `sdk/python/src/dagmar/runtime/calls.py`.
@@ -16,7 +17,7 @@ pub fn resident_function(task: &Task) -> Option<&PythonFunction> {
     let Function::Process(TaskCommand::Python(function)) = &task.function else {
         return None;
     };
-    let is_possible = || crate::executor::for_task(task).is_direct() && !task.guarantees.exclusive;
+    let is_possible = || runs_directly(task) && !task.guarantees.exclusive;
     (function.is_resident && is_possible()).then_some(function)
 }
 

@@ -12,10 +12,10 @@ use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::environment::{BASE_ID, PYTHON_PATH, with_library};
+use super::location::{runs_directly, task_directory};
 use super::python::PythonSdk;
 use super::thread_counts;
 use crate::limits::COLD_STEPS_MAX;
-use crate::stages::task_directory;
 use crate::untrusted_files;
 use crate::virtual_environment::VirtualEnvironment;
 
@@ -160,9 +160,8 @@ impl ColdSteps {
 }
 
 fn may_fork(start: &StartTrial) -> bool {
-    let is_direct = crate::executor::for_task(&start.task).is_direct();
     // Another worker may have seen what ended the last attempt.
-    if !is_direct || start.name.attempt > 1 {
+    if !runs_directly(&start.task) || start.name.attempt > 1 {
         return false;
     }
 

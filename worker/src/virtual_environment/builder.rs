@@ -13,7 +13,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::lockfile::LockFormat;
 use super::{HASHES_FILE, VERSION_FILE, VIRTUAL_ENV, VirtualEnvironment, integrity};
-use crate::host_environment::packages::site_dirs;
+use crate::python_packages::site_dirs;
 use crate::remove_dir::remove_all;
 use crate::run_as;
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use dagmar_common::ids::Digest;
 use dagmar_storage::hash;
 
-use crate::host_environment::packages::{entries, site_dirs};
+use crate::python_packages::{entries, site_dirs};
 use crate::untrusted_files;
 
 /// The file in which an installer records the hash of each file of a package.

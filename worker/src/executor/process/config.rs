@@ -10,12 +10,12 @@ use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::Span;
 use dagmar_supervisor::protocol::RequestBatch;
 
+use crate::executor::StepLimits;
 use crate::executor::gpus::{GpuClaims, GpuOffer};
 use crate::executor::residents::Residents;
-use crate::executor::{StepLimits, exit_recovery};
 use crate::resources::{self, VISIBLE_GPUS};
 use crate::stages::Attempts;
-use crate::supervisor::{OnDisconnect, current_exe};
+use crate::supervisor::{OnDisconnect, UNREAD_FILE, current_exe};
 use crate::task::environment::Environments;
 use crate::task::homes::RunHomes;
 use crate::task::python::PythonSdk;
@@ -66,7 +66,7 @@ impl ExecutorConfig {
     /// Settings for tasks that run in `directory` with the environment of this process.
     pub fn in_place(root: PathBuf, directory: PathBuf) -> Self {
         let on_disconnect = OnDisconnect::Exit {
-            unread_file: root.join(exit_recovery::FILE),
+            unread_file: root.join(UNREAD_FILE),
         };
         let default_visible = std::env::var(VISIBLE_GPUS).ok();
         ExecutorConfig {
@@ -121,9 +121,10 @@ impl ExecutorConfig {
         hello: &mut RequestBatch,
     ) -> Environments {
         let inherited = self.environment.iter().cloned();
+        let input_paths = self.attempts.as_ref().map(Attempts::input_paths);
         Environments::new(self.root.join("tasks"), inherited, python.library(), hello)
             .on_cluster(self.outlives_daemon())
-            .with_data(self.read_large_value.clone(), self.attempts.clone())
+            .with_data(self.read_large_value.clone(), input_paths)
     }
 
     /// The variables that a task finds without declaring them, unless it asks for GPUs.

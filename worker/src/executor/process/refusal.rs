@@ -6,7 +6,8 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::Outcome;
 use rustix::io::Errno;
 
-use crate::executor::trials::{TrialReport, spawn_failure_outcome};
+use crate::executor::trials::TrialReport;
+use crate::task::start_failure::spawn_failure_outcome;
 
 /// The reason why the supervisor was not asked to start a trial.
 pub enum StartRefusal {

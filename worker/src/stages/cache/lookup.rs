@@ -35,8 +35,9 @@ use super::key::{FixedKey, Trial, returns_by_position};
 use super::memo::Fresh;
 use super::view::StepView;
 use super::{insert_output, log};
-use crate::executor::spawn_failure_outcome;
-use crate::stages::workspaces::{Workspaces, error_text};
+use crate::error_text::error_text;
+use crate::stages::workspaces::Workspaces;
+use crate::task::start_failure::spawn_failure_outcome;
 
 /// A miss names this many reasons.
 const REASONS_MAX: usize = 20;

@@ -13,7 +13,7 @@ use super::key::Trial;
 use super::view::StepView;
 use crate::run_as;
 use crate::stages::matches::{Match, Matches};
-use crate::stages::task_directory;
+use crate::task::location::task_directory;
 
 impl Trial<'_> {
     /// The matches of `patterns` that are neither written nor read yet, as inputs.

@@ -36,11 +36,13 @@ use super::lookup::{Miss, not_cacheable};
 use super::view::StepView;
 use super::{canonical, insert_output, log};
 use crate::confinement::ACCOUNT_FILES;
+use crate::error_text::error_text;
 use crate::run_as;
 use crate::stages::catalog_put::OutputWriter;
-use crate::stages::workspaces::{Workspaces, error_text};
+use crate::stages::workspaces::Workspaces;
 use crate::stages::{Attempt, EndedTrial, Workspace};
 use crate::task::homes::HOMES_DIR;
+use crate::task::location::task_directory;
 use crate::task::outputs::report_path;
 
 /// A longer reason is cut off.
@@ -521,7 +523,7 @@ impl Recorder<'_> {
         let Function::Process(TaskCommand::Notebook(notebook)) = &trial.start.task.function else {
             return;
         };
-        let location = crate::stages::task_directory(&trial.start.task, trial.project);
+        let location = task_directory(&trial.start.task, trial.project);
         let location = run_as::impersonate(|| canonical(&location.join(&notebook.output_path)));
         let path = TracedPath::within(trial.project, &location);
         if let Some(write) = writes.iter_mut().find(|write| write.path == path)

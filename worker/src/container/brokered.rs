@@ -1,50 +1,36 @@
-//! The broker runs the containers of a namespace, whose user must not reach the engine's socket.
+//! A container that the broker runs: the request of its client, and the process that serves it.
 //!
-//! A client chooses the image and the process. The broker chooses everything that gives access to
-//! the host: the user, the privileges, the limits, and the only mount, which is the directory of the
-//! namespace. No path of a client is mounted, since a step could replace it with a link.
-//!
-//! A client first sends the token of its attempt, as the line of a [`StepSocket`]. An attempt with
+//! A client first sends the token of its attempt, as the line of a `StepSocket`. An attempt with
 //! a container gets one process at a time, which outlives the daemon like the step. The client then
 //! sends its stdout and stderr, a [`Request`], and later a byte for each SIGTERM. The process
 //! removes the container when it has exited or the client has hung up, and then sends a [`Reply`].
 
+use std::env;
 use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, lchown};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use std::{env, fs};
 
-use dagmar_common::error::{Code, Error};
-use dagmar_daemon::spawn_thread;
 use rustix::fs::FileType;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::client::{self, ContainerExit, ContainerProcess, Interrupt};
 use super::engine::Engine;
 use super::error::ContainerError;
+use super::images;
 use super::mounts::{Mount, Source};
 use super::reaper::Reaper;
 use super::spec::{ContainerLimits, ContainerSpec};
-use super::{ARGUMENT, images};
-use crate::executor::StepLimits;
-use crate::limits::LINGERING_CONTAINERS_MAX;
-use crate::run_as::{self, RunAs, set_mode};
-use crate::stages::Attempts;
-use crate::step_socket::{self, Refusal, Slots, StepSocket};
-use crate::supervisor::{current_exe, short_socket_path};
+use crate::step_socket;
+use crate::supervisor::short_socket_path;
 use crate::task::variables::DATA_TOKEN;
 
 /// Names the socket of the broker, for clients.
@@ -53,7 +39,6 @@ pub const BROKER_VARIABLE: &str = "DAGMAR_CONTAINER_BROKER";
 /// the directory of the namespace.
 pub const SERVE_ARGUMENT: &str = "serve";
 
-const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
 /// More than the arguments and variables that Linux passes to a process.
 const REQUEST_BYTES_MAX: u32 = 32 << 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -74,136 +59,10 @@ pub enum Reply {
 
 /// What the daemon has decided about the container of one attempt.
 #[derive(Serialize, Deserialize)]
-struct Grant {
+pub struct Grant {
     /// `UID:GID`.
-    user: String,
-    limits: ContainerLimits,
-}
-
-/// Accepts connections until it is dropped.
-pub struct Broker {
-    socket: StepSocket,
-    root: PathBuf,
-    user: String,
-}
-
-/// Decides which connections get a process.
-struct Gatekeeper {
-    root: PathBuf,
-    user: String,
-    attempts: Attempts,
-    limits: StepLimits,
-    processes: Slots,
-}
-
-impl Broker {
-    pub fn socket_in(root: &Path) -> PathBuf {
-        root.join("containers")
-    }
-
-    /// Opens the socket of this thread's tenant. Fails if its steps could bypass it.
-    pub fn bind(root: &Path, user: &RunAs) -> Result<Broker, Error> {
-        let is_open =
-            |socket: &PathBuf| run_as::impersonate(|| UnixStream::connect(socket).is_ok());
-        if let Some(socket) = engine_sockets().find(is_open) {
-            let socket = socket.display();
-            let message = format!("steps could use the container engine's socket {socket}");
-            return Err(Error::new(Code::Forbidden, message)
-                .with_help(format!("chown root:docker {socket} && chmod 660 {socket}")));
-        }
-
-        let path = Broker::socket_in(root);
-        let listen = || {
-            let socket = StepSocket::bind(&path)?;
-            lchown(&path, None, Some(user.gid))?;
-            set_mode(&path, 0o660).map(|()| socket)
-        };
-
-        let socket = listen().map_err(|error| Error::storage("make", &path, &error))?;
-        Ok(Broker {
-            socket,
-            root: root.to_owned(),
-            user: format!("{}:{}", user.uid, user.gid),
-        })
-    }
-
-    /// Starts to serve the clients of these attempts.
-    pub fn serve(&self, attempts: Attempts, limits: StepLimits) -> io::Result<()> {
-        let gatekeeper = Gatekeeper {
-            root: self.root.clone(),
-            user: self.user.clone(),
-            attempts,
-            limits,
-            processes: Slots::default(),
-        };
-        self.socket.serve("broker", move |connection, token| {
-            gatekeeper.admit(connection, token)
-        })
-    }
-}
-
-impl Gatekeeper {
-    fn admit(&self, connection: &UnixStream, token: &[u8]) -> Result<(), Refusal> {
-        let attempt = self.attempts.authenticate(&String::from_utf8_lossy(token));
-        let attempt = attempt.filter(|attempt| attempt.start.task.environment.container.is_some());
-        let attempt = attempt.ok_or(Refusal::UnknownStep)?;
-        let fence = attempt.start.fence;
-        let task = &attempt.start.task;
-
-        // A process lasts as long as its connection, which a step can pass on to another.
-        let slot = self.processes.take(fence, |holders| {
-            let lingering = holders
-                .iter()
-                .filter(|holder| !self.attempts.is_running(**holder));
-            !holders.contains(&fence) && lingering.count() < LINGERING_CONTAINERS_MAX
-        })?;
-        let limits = ContainerLimits::new(task, self.limits.for_task(task));
-        let grant = Grant {
-            user: self.user.clone(),
-            limits,
-        };
-        let mut child = self.spawn(connection, &grant).map_err(|error| {
-            tracing::warn!("cannot start a container: {error}; retrying");
-            Refusal::Busy
-        })?;
-
-        step_socket::send_first_reply(connection, &json!({}));
-        // Without this thread, the process stays a zombie until the daemon ends.
-        let _ = spawn_thread("broker", move || {
-            let _ = child.wait();
-            drop(slot);
-        });
-        Ok(())
-    }
-
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the process needs the daemon's access to the engine"
-    )]
-    fn spawn(&self, connection: &UnixStream, grant: &Grant) -> io::Result<Child> {
-        Command::new(current_exe())
-            .arg0("dagmar-broker")
-            .args([ARGUMENT, SERVE_ARGUMENT, &serde_json::to_string(grant)?])
-            .arg(&self.root)
-            .process_group(0)
-            .stdin(OwnedFd::from(connection.try_clone()?))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-    }
-}
-
-fn engine_sockets() -> impl Iterator<Item = PathBuf> {
-    let host = env::var("DOCKER_HOST").unwrap_or_default();
-    let chosen = host.strip_prefix("unix://").map(PathBuf::from);
-    chosen.into_iter().chain(ENGINE_SOCKETS.map(PathBuf::from))
-}
-
-/// The groups whose members can use an engine of this host.
-pub fn engine_groups() -> impl Iterator<Item = u32> {
-    engine_sockets()
-        .flat_map(fs::metadata)
-        .map(|socket| socket.gid())
+    pub user: String,
+    pub limits: ContainerLimits,
 }
 
 /// In a client: runs the command line `argv` in the specified container.

@@ -53,7 +53,7 @@ fn entries_where(dir: &Path, is_wanted: impl Fn(&OsStr) -> bool) -> Vec<PathBuf>
 }
 
 /// The package of a name such as `Jinja2-3.1.4.dist-info` or `six-1.16.0-py3.11.egg-info`.
-pub(super) fn parse_entry(entry: &str) -> Option<(String, String)> {
+pub fn parse_entry(entry: &str) -> Option<(String, String)> {
     let stem = entry
         .strip_suffix(".dist-info")
         .or_else(|| entry.strip_suffix(".egg-info"))?;

@@ -1,0 +1,45 @@
+//! The container executor. Its launcher is the client of [`crate::container`].
+
+use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
+
+use super::{Executor, TaskLaunch};
+use crate::container::{ContainerLimits, ContainerSpec, hidden_paths};
+use crate::task::location::task_directory;
+use crate::task::variables;
+
+/// Runs a task in a container of Docker, Podman or Apptainer.
+pub struct ContainerExecutor;
+
+impl Executor for ContainerExecutor {
+    fn launcher(&self, launch: TaskLaunch<'_>) -> Vec<String> {
+        spec_for(launch).argv_prefix().into()
+    }
+}
+
+fn spec_for(launch: TaskLaunch<'_>) -> ContainerSpec {
+    let TaskLaunch {
+        task,
+        project,
+        python,
+        limits,
+    } = launch;
+    let recorded = task
+        .environment
+        .env
+        .iter()
+        .find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
+    ContainerSpec {
+        image: task.environment.container.clone().unwrap_or_default(),
+        recorded_image: recorded.map(|(_, digest)| digest.clone()),
+        project: project.to_owned(),
+        working_dir: task_directory(task, project),
+        hidden: hidden_paths(task, project),
+        library: python.library().to_owned(),
+        library_source: python
+            .library_to_mount()
+            .unwrap_or_else(|_| python.library().to_owned()),
+        tools: None,
+        variables: variables::declared_by(task),
+        limits: ContainerLimits::new(task, limits),
+    }
+}
