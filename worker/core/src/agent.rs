@@ -2,7 +2,7 @@
 
 mod hello;
 mod outbox;
-mod residents;
+mod resident_release;
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use dagmar_common::limits::{
 use dagmar_common::time::{BootTime, Now, WallTime};
 pub use hello::WorkerIdentity;
 use outbox::Outbox;
-use residents::Residents;
+use resident_release::Residents;
 
 use crate::admission::Admission;
 use crate::fence_table::{FenceTable, Lease, LeasePhase, RecoveredLease, RecoveredState, TrialKey};

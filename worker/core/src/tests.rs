@@ -17,7 +17,7 @@ use super::*;
 
 mod exclusive;
 mod health;
-mod residents;
+mod resident_release;
 mod tenants;
 
 const FILLER_FENCES: std::ops::Range<u64> = 91..91 + SUPERVISOR_QUEUE_FACTOR as u64;

@@ -27,7 +27,7 @@ use crate::eviction::Eviction;
 use crate::executor::TrialReport;
 use crate::executor::gpus::GpuClaims;
 use crate::executor::process::{Admitted, ExecutorConfig, TrialRunner};
-use crate::executor::residents::{Assignment, Residents};
+use crate::executor::resident_assignment::{Assignment, Residents};
 use crate::logs::segments::LogStore;
 use crate::run_as::StepRights;
 use crate::stages::{ExecutorLink, StagedTrial, Stages, ended_trial, is_staging_failure};

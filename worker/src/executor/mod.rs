@@ -15,7 +15,7 @@ mod listener;
 mod oom;
 pub(crate) mod plugin;
 pub mod process;
-pub mod residents;
+pub mod resident_assignment;
 mod step_limits;
 mod trials;
 

@@ -2,8 +2,8 @@
 
 mod adopt;
 mod config;
-mod pools;
 mod refusal;
+mod resident_trials;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsString;
@@ -27,8 +27,8 @@ use dagmar_supervisor::limits::NO_DEADLINE;
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{ExitCause, Request, RequestBatch, Spawn};
-pub use pools::Admitted;
 use refusal::StartRefusal;
+pub use resident_trials::Admitted;
 use rustix::io::Errno;
 use tracing::{debug, warn};
 
@@ -38,7 +38,7 @@ use super::disk_use::{DiskCulprit, TrialFiles};
 use super::gpus::GpuAllocator;
 use super::journal::{self, Journal};
 use super::listener::Listener;
-use super::residents::Residents;
+use super::resident_assignment::Residents;
 use super::trials::{RunningTrial, Shared, TrialReport, Trials};
 use super::{TaskLaunch, exit_recovery};
 use crate::logs::metrics::MetricFile;
@@ -388,7 +388,7 @@ impl TrialRunner {
         let publishes = publishes(start, plan.workspace, &environment.output)?;
         let pool_lock = reservation.pool_lock.as_ref();
         push_lock_and_secrets(fence, pool_lock, &secrets.values, spawns);
-        pools::push_requests(start, reservation.resident_pool, spawns);
+        resident_trials::push_requests(start, reservation.resident_pool, spawns);
         self.push_spawn(&plan, &environment, spawns);
 
         trials.records.requested(fence, recorded_trial(start));

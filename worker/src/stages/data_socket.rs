@@ -38,7 +38,7 @@ use crate::error_text::single_line;
 use crate::limits::{ATTEMPT_DATA_REQUESTS_MAX, DATA_REQUESTS_MAX};
 use crate::run_as;
 use crate::step_socket::{self, Refusal, Slots, StepSocket};
-use crate::task::resident::process_arguments;
+use crate::task::resident_functions::process_arguments;
 
 /// For how long an unavailable store is tried again, and how often.
 const RETRY_PERIOD: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 //! Tests of the stages: workspaces, catalog `get` and catalog `put`.
 
-mod copy_pool;
 mod shared_inputs;
+mod spare_copies;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -30,7 +30,6 @@ use super::attempts::{Attempt, AttemptTable, PUT_LINKS_SUBDIR};
 use super::cache::{CacheState, OUTCOME_RESERVE_BYTES};
 use super::catalog_put::{OutputWriter, PutSource};
 use super::checkpoints::CHECKPOINT_PREFIX;
-use super::copy_pool::CopyPool;
 use super::environment_records::Recordings;
 use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
@@ -38,6 +37,7 @@ use super::project_copy::ProjectCopy;
 use super::project_modules::ProjectModules;
 use super::returned_data::Returner;
 use super::shared_inputs::{InputGuard, SharedInputs};
+use super::spare_copies::CopyPool;
 use super::{
     EndedTrial, RemoteStore, Workspace, catalog_put, large_values, returned_data, select_artifacts,
     unstored_files,

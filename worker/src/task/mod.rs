@@ -8,7 +8,7 @@ pub mod output_error;
 pub mod outputs;
 pub mod parameters;
 pub mod python;
-pub mod resident;
+pub mod resident_functions;
 pub mod secret_cache;
 pub mod secret_grants;
 pub mod secrets;

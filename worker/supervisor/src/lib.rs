@@ -28,7 +28,7 @@ pub mod packed;
 pub mod procfs;
 pub mod protocol;
 mod requests;
-mod residents;
+mod resident_processes;
 mod shutdown;
 mod spawn;
 mod spawners;

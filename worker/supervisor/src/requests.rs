@@ -12,7 +12,7 @@ use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
 use crate::packed::PackedView;
 use crate::protocol::{Event, ExitCause, OnClose, Request, Spawn};
-use crate::residents::ResidentJob;
+use crate::resident_processes::ResidentJob;
 use crate::spawn::{CgroupJob, Job, SpawnError};
 use crate::task::{StopRequest, Task};
 

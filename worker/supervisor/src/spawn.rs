@@ -22,7 +22,7 @@ use crate::fork_servers::{self, Fork, ForkKey, ForkServer, ForkServers};
 use crate::guard::Guard;
 use crate::packed::{PackedStrings, PackedView};
 use crate::protocol::{Limits, SpawnStage};
-use crate::residents::{Resident, ResidentJob};
+use crate::resident_processes::{Resident, ResidentJob};
 use crate::{clock, procfs, sys};
 
 /// The delay before retrying when no file descriptor is available.

@@ -17,7 +17,7 @@ use crate::limits::{EXCLUSIVE_MARGIN_US, EXTRA_SPAWN_THREADS, READ_BYTES};
 use crate::locks::Lock;
 use crate::procfs::Orphans;
 use crate::protocol::{ProcessExit, Usage};
-use crate::residents::ResidentJob;
+use crate::resident_processes::ResidentJob;
 use crate::spawn::{Job, SpawnContext, SpawnError, Spawned, abort_spawn};
 use crate::sync::lock;
 

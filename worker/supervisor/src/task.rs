@@ -24,7 +24,7 @@ use crate::limits::LINGER_US;
 use crate::masks::Masks;
 use crate::output::{Pipe, TaskOutput};
 use crate::protocol::{ExitCause, Exited, Limits, ProcessExit, Spawn, Started};
-use crate::residents::Resident;
+use crate::resident_processes::Resident;
 use crate::spawn::Spawned;
 use crate::time_limit::TimeLimit;
 use crate::watchdog::Meter;

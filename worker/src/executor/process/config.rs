@@ -12,7 +12,7 @@ use dagmar_supervisor::protocol::RequestBatch;
 
 use crate::executor::StepLimits;
 use crate::executor::gpus::{GpuClaims, GpuOffer};
-use crate::executor::residents::Residents;
+use crate::executor::resident_assignment::Residents;
 use crate::resources::{self, VISIBLE_GPUS};
 use crate::stages::Attempts;
 use crate::supervisor::{OnDisconnect, UNREAD_FILE, current_exe};

@@ -1,7 +1,7 @@
 """A resident process: it runs one step after another, and keeps what they have loaded.
 
-The first step is that of the command line. `worker/supervisor/src/residents.rs` describes how the
-others arrive.
+The first step is that of the command line. `worker/supervisor/src/resident_processes.rs`
+describes how the others arrive.
 """
 
 from __future__ import annotations

@@ -10,10 +10,10 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 use dagmar_supervisor::sync::lock;
 
 use super::TrialRunner;
-use crate::executor::residents::{Assignment, Residents};
+use crate::executor::resident_assignment::{Assignment, Residents};
 use crate::executor::trials::Trials;
 use crate::stages::Stages;
-use crate::task::resident::resident_function;
+use crate::task::resident_functions::resident_function;
 
 /// What happens next to a trial that the agent has admitted.
 pub enum Admitted {

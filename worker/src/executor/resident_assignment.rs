@@ -16,7 +16,7 @@ use dagmar_common::limits::IDLE_RESIDENT_GROUPS_MAX;
 use dagmar_common::record::compare::wildcard_path;
 
 use crate::stages::{ResidentFiles, Stages};
-use crate::task::resident::process_arguments;
+use crate::task::resident_functions::process_arguments;
 
 /// The resident processes of a worker. Its pools outlive a supervisor; their processes do not.
 #[derive(Default)]
