@@ -14,7 +14,9 @@ use dagmar_proto::v1::{self, WorkerStatus};
 
 use crate::job::{ActiveJobs, WorkerTemplate};
 use crate::job_scheduler::{JobScheduler, SchedulerCommand};
-use crate::policy::{Demand, JoinedWorker, Observation, PoolConfig, PoolReview, ScalingPolicy};
+use crate::policy::{
+    Demand, JoinedWorker, Observation, ScalingGroup, ScalingPolicy, ScalingReview,
+};
 
 pub struct Autoscaler {
     client: Client,
@@ -33,7 +35,7 @@ impl Autoscaler {
         client: Client,
         scheduler: JobScheduler,
         scheduler_arguments: Vec<String>,
-        pool: PoolConfig,
+        group: ScalingGroup,
         template: WorkerTemplate,
         notices: Notices,
     ) -> Self {
@@ -42,7 +44,7 @@ impl Autoscaler {
             scheduler,
             scheduler_arguments,
             template,
-            policy: ScalingPolicy::new(pool),
+            policy: ScalingPolicy::new(group),
             notices,
             reported_requirements: BTreeSet::new(),
         }
@@ -67,8 +69,8 @@ impl Autoscaler {
         // List jobs first, so that a joined worker whose job is missing has really lost it.
         let mut jobs = self
             .scheduler
-            .list(&self.policy.pool().name, &self.scheduler_arguments)?;
-        jobs.retain(|name, _| self.policy.pool().owns(name));
+            .list(&self.policy.group().name, &self.scheduler_arguments)?;
+        jobs.retain(|name, _| self.policy.group().owns(name));
         let workers = self.client.workers()?;
         self.remove_orphaned_workers(&jobs, &workers)?;
         let workers = workers.into_iter().map(joined_worker).collect();
@@ -108,7 +110,7 @@ impl Autoscaler {
         last.map_or(Ok(()), Err)
     }
 
-    /// Returns the commands that would submit jobs for the queued steps, if the pool were empty.
+    /// Returns the commands that would submit jobs for the queued steps, if the group were empty.
     pub fn dry_run(mut self) -> Result<Vec<SchedulerCommand>, Error> {
         let observed = Observation {
             demand: self.demand()?,
@@ -129,7 +131,7 @@ impl Autoscaler {
     }
 
     /// Reviews the outcome of earlier jobs, and reports the problems.
-    fn review(&mut self, observed: &Observation) -> PoolReview {
+    fn review(&mut self, observed: &Observation) -> ScalingReview {
         let review = self.policy.review(clock::boot(), observed);
         for job in &review.failed_jobs {
             self.notices.info(format!(
@@ -162,7 +164,7 @@ impl Autoscaler {
         }
         let timeout = self
             .policy
-            .pool()
+            .group()
             .start_timeout
             .map(format_span_short)
             .unwrap_or_default();
@@ -180,7 +182,7 @@ impl Autoscaler {
         workers: &[v1::WorkerSummary],
     ) -> Result<(), Error> {
         let mut orphaned = workers.iter().filter(|worker| {
-            self.policy.pool().owns(&worker.name)
+            self.policy.group().owns(&worker.name)
                 && !jobs.contains_key(&worker.name)
                 && !matches!(
                     worker.status(),

@@ -11,7 +11,8 @@ use dagmar_common::time::Span;
 /// A worker that runs as a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
-    /// The name of the job and of its worker: the pool, the class of steps, and a random suffix.
+    /// The name of the job and of its worker: the scaling group, the class of steps, and a random
+    /// suffix.
     pub name: String,
     pub cpus: u32,
     /// In MiB; 0 if no step asks for memory.
@@ -45,7 +46,7 @@ impl Job {
 /// Pending and running jobs by name, each with the scheduler's reason if it can never start.
 pub type ActiveJobs = BTreeMap<String, Option<String>>;
 
-/// The part of a worker's command line that is the same for all workers of a pool.
+/// The part of a worker's command line that is the same for all workers of a scaling group.
 #[derive(Clone, Debug, Default)]
 pub struct WorkerTemplate {
     pub program: String,
@@ -58,7 +59,7 @@ pub struct WorkerTemplate {
     pub idle_timeout: Span,
     pub lifetime: Span,
     pub labels: Vec<(String, String)>,
-    /// The namespace whose steps the pool runs. It is granted `secrets` and `writable_paths`.
+    /// The namespace whose steps the group runs. It is granted `secrets` and `writable_paths`.
     pub namespace: Namespace,
     pub secrets: Vec<String>,
     pub writable_paths: Vec<String>,

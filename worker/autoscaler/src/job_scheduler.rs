@@ -91,13 +91,13 @@ impl JobScheduler {
         }
     }
 
-    /// Lists the active jobs of a pool, and possibly others.
-    pub(crate) fn list(&self, pool: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
+    /// Lists the active jobs of a scaling group, and possibly others.
+    pub(crate) fn list(&self, group: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
         match self {
             JobScheduler::Slurm => slurm::list(),
-            JobScheduler::Nomad => nomad::list(pool),
+            JobScheduler::Nomad => nomad::list(group),
             JobScheduler::Kubernetes => kubernetes::list(arguments),
-            JobScheduler::Plugin(plugin) => plugin::list(plugin, pool, arguments),
+            JobScheduler::Plugin(plugin) => plugin::list(plugin, group, arguments),
         }
     }
 }

@@ -13,4 +13,4 @@ mod policy;
 pub use autoscaler::Autoscaler;
 pub use job::WorkerTemplate;
 pub use job_scheduler::{InvalidScheduler, JobScheduler, SchedulerCommand};
-pub use policy::PoolConfig;
+pub use policy::ScalingGroup;

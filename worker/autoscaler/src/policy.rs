@@ -17,14 +17,14 @@ const STARTUP_MARGIN: Span = Span::from_secs(120);
 const BACKOFF_INITIAL: Span = Span::from_secs(10);
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
-/// The limits of a worker pool.
+/// The workers that one autoscaler starts, and their limits. Users name it with `--pool`.
 #[derive(Clone, Debug, Default)]
-pub struct PoolConfig {
+pub struct ScalingGroup {
     pub name: String,
     /// Maximum concurrent jobs, including pending ones.
     pub max_workers: u32,
     pub steps_per_worker: u32,
-    /// Labels and resources that each worker of the pool has.
+    /// Labels and resources that each worker of the group has.
     pub labels: Vec<(String, String)>,
     pub resources: Vec<(String, u64)>,
     pub lifetime: Span,
@@ -45,7 +45,7 @@ pub struct Demand {
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
     pub demand: Vec<Demand>,
-    /// The pool's pending and running jobs.
+    /// The group's pending and running jobs.
     pub jobs: ActiveJobs,
     /// All workers that have joined, by name.
     pub workers: BTreeMap<String, JoinedWorker>,
@@ -61,7 +61,7 @@ pub struct JoinedWorker {
 
 /// The state of the autoscaler between polls.
 pub struct ScalingPolicy {
-    pool: PoolConfig,
+    group: ScalingGroup,
     /// The number of queued steps of each class at the last poll; None before the first poll.
     previous_demand: Option<BTreeMap<String, u64>>,
     /// Jobs whose workers have not joined yet, with the time they were first seen.
@@ -83,7 +83,7 @@ struct Backoff {
 
 /// The problems found in one poll.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PoolReview {
+pub struct ScalingReview {
     /// Workers that cannot take the steps for which they were started, each with the reason.
     pub unusable_workers: Vec<(String, String)>,
     /// Jobs that ended before their worker joined.
@@ -91,15 +91,15 @@ pub struct PoolReview {
     /// Pending jobs to cancel, each with the external scheduler's reason; None if it only timed
     /// out.
     pub stuck_jobs: Vec<(String, Option<String>)>,
-    /// Requirements that no worker of this pool can meet.
+    /// Requirements that no worker of this group can meet.
     pub unsatisfiable: Vec<String>,
 }
 
 impl ScalingPolicy {
-    pub fn new(pool: PoolConfig) -> Self {
+    pub fn new(group: ScalingGroup) -> Self {
         let (pending, backoffs, size_limits) = Default::default();
         ScalingPolicy {
-            pool,
+            group,
             previous_demand: None,
             pending,
             backoffs,
@@ -107,12 +107,12 @@ impl ScalingPolicy {
         }
     }
 
-    pub fn pool(&self) -> &PoolConfig {
-        &self.pool
+    pub fn group(&self) -> &ScalingGroup {
+        &self.group
     }
 
     /// Checks the outcome of earlier jobs. Call this first in each poll.
-    pub fn review(&mut self, now: BootTime, observed: &Observation) -> PoolReview {
+    pub fn review(&mut self, now: BootTime, observed: &Observation) -> ScalingReview {
         if self.previous_demand.is_none() {
             // Adopt the jobs that an earlier autoscaler submitted.
             let is_unproven = |job: &&String| {
@@ -128,14 +128,14 @@ impl ScalingPolicy {
         let unsatisfiable = observed
             .demand
             .iter()
-            .filter(|demand| !self.pool.satisfies(&demand.placement));
+            .filter(|demand| !self.group.satisfies(&demand.placement));
         let unsatisfiable = unsatisfiable
             .map(|demand| format_requirements(demand.cpu_millis, &demand.placement))
             .collect();
 
         // First, so that only jobs without a worker are left for the other two.
         let unusable_workers = self.unusable_workers(now, observed);
-        PoolReview {
+        ScalingReview {
             unusable_workers,
             failed_jobs: self.failed_jobs(now, observed),
             stuck_jobs: self.stuck_jobs(now, observed),
@@ -154,12 +154,12 @@ impl ScalingPolicy {
     ) {
         let mut classes = BTreeMap::new();
         let mut free_slots =
-            u64::from(self.pool.max_workers).saturating_sub(observed.jobs.len() as u64);
+            u64::from(self.group.max_workers).saturating_sub(observed.jobs.len() as u64);
         for demand in &observed.demand {
-            let prefix = self.pool.prefix(demand);
+            let prefix = self.group.prefix(demand);
             for _ in 0..self.jobs_needed(now, observed, demand).min(free_slots) {
                 suffix = suffix.wrapping_add(1);
-                let job = self.pool.job(demand, self.job_size(demand));
+                let job = self.group.job(demand, self.job_size(demand));
                 let job = Job {
                     name: format!("{prefix}{suffix:08x}"),
                     ..job
@@ -182,11 +182,11 @@ impl ScalingPolicy {
 
     /// The number of these steps that the next job is sized for.
     fn job_size(&self, demand: &Demand) -> u64 {
-        let limit = self.size_limits.get(&self.pool.prefix(demand)).copied();
+        let limit = self.size_limits.get(&self.group.prefix(demand)).copied();
         // If fewer steps are queued than fit, a smaller worker is enough.
         demand
             .steps
-            .min(limit.unwrap_or(self.pool.steps_per_worker.into()))
+            .min(limit.unwrap_or(self.group.steps_per_worker.into()))
             .max(1)
     }
 
@@ -194,7 +194,7 @@ impl ScalingPolicy {
     /// them.
     fn shrink(&mut self, demand: &Demand) {
         self.size_limits
-            .insert(self.pool.prefix(demand), self.job_size(demand) / 2);
+            .insert(self.group.prefix(demand), self.job_size(demand) / 2);
     }
 
     /// Records that a job could not be cancelled and still occupies its slot.
@@ -204,9 +204,9 @@ impl ScalingPolicy {
 
     /// The number of additional jobs that these steps need.
     fn jobs_needed(&self, now: BootTime, observed: &Observation, demand: &Demand) -> u64 {
-        let prefix = self.pool.prefix(demand);
+        let prefix = self.group.prefix(demand);
         let limit = match self.backoffs.get(&prefix) {
-            _ if !self.pool.satisfies(&demand.placement) => 0,
+            _ if !self.group.satisfies(&demand.placement) => 0,
             Some(backoff) if now < backoff.until => 0,
             // Probe with a single job, which leaves capacity for other steps.
             Some(_) => 1,
@@ -219,7 +219,7 @@ impl ScalingPolicy {
             .as_ref()
             .map(|classes| classes.get(&prefix).copied().unwrap_or(0));
         let steps = previous.unwrap_or(u64::MAX).min(demand.steps);
-        let needed = steps.div_ceil(self.pool.concurrency(demand, self.job_size(demand)));
+        let needed = steps.div_ceil(self.group.concurrency(demand, self.job_size(demand)));
 
         // If an idle worker cannot take the steps, an identical one would be idle too.
         let is_unusable =
@@ -240,7 +240,7 @@ impl ScalingPolicy {
             let demand = observed
                 .demand
                 .iter()
-                .find(|demand| self.pool.prefix(demand) == class_of(job));
+                .find(|demand| self.group.prefix(demand) == class_of(job));
             if let Some(mismatch) = demand.and_then(|demand| worker.mismatch(demand)) {
                 unusable_workers.push((job.clone(), mismatch));
             } else {
@@ -265,7 +265,7 @@ impl ScalingPolicy {
         now: BootTime,
         observed: &Observation,
     ) -> Vec<(String, Option<String>)> {
-        let timeout = self.pool.start_timeout;
+        let timeout = self.group.start_timeout;
         let jobs = self.pending.iter().filter_map(|(job, since)| {
             let reason = observed.jobs.get(job).cloned().flatten();
             let is_late = timeout.is_some_and(|timeout| now >= *since + timeout);
@@ -273,7 +273,7 @@ impl ScalingPolicy {
         });
         let stuck_jobs: Vec<_> = jobs.collect();
         for demand in &observed.demand {
-            let class = self.pool.prefix(demand);
+            let class = self.group.prefix(demand);
             if stuck_jobs
                 .iter()
                 .any(|(job, reason)| reason.is_some() && class_of(job) == class)
@@ -339,7 +339,7 @@ impl JoinedWorker {
     }
 }
 
-impl PoolConfig {
+impl ScalingGroup {
     /// Whether an autoscaler generated this name. An ordinary host may be called `dagmar-worker-1`.
     pub(crate) fn owns(&self, name: &str) -> bool {
         let is_hex =
@@ -362,7 +362,7 @@ impl PoolConfig {
         )
     }
 
-    /// Whether this pool's workers have the labels and custom resources that a step requires. CPUs,
+    /// Whether this group's workers have the labels and custom resources that a step requires. CPUs,
     /// memory and GPUs are requested per job.
     fn satisfies(&self, placement: &Placement) -> bool {
         let amounts = placement

@@ -123,7 +123,7 @@ impl Workspaces {
             return Ok(());
         }
 
-        self.clear_pool();
+        self.clear_spare_copies();
         self.inputs
             .evict(cached.bytes.saturating_sub(cache_disk.free.bytes));
         let cache_disk = self.usable_disk(store.root())?;

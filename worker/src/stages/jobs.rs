@@ -79,7 +79,7 @@ pub(super) fn serve(
 ) {
     loop {
         workspaces.remove_surplus(Instant::now());
-        let job = match workspaces.copy_pool.next_expiry() {
+        let job = match workspaces.spare_copies.next_expiry() {
             Some(due) => job_queue.recv_deadline(due),
             None => job_queue.recv().map_err(RecvTimeoutError::from),
         };

@@ -1,4 +1,4 @@
-//! A pool of unused project copies: prepared ahead of time, or returned by finished trials.
+//! Unused project copies: prepared ahead of time, or returned by finished trials.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -20,18 +20,18 @@ const IDLE_COPIES_MAX: usize = 2;
 /// How long copies beyond that number are retained.
 const SURPLUS_TTL: Duration = Duration::from_secs(1);
 
-pub struct CopyPool {
+pub struct SpareCopies {
     /// Each copy with the time at which it was added, oldest first.
     copies: Mutex<Vec<(ProjectCopy, Instant)>>,
     /// The number in the name of the next copy.
     next: AtomicU64,
 }
 
-impl CopyPool {
-    pub fn new() -> CopyPool {
+impl SpareCopies {
+    pub fn new() -> SpareCopies {
         // Copies of an earlier daemon may still wait for their removal.
         let first = getrandom::u64().unwrap_or_default();
-        CopyPool {
+        SpareCopies {
             copies: Mutex::default(),
             next: AtomicU64::new(first),
         }
@@ -71,7 +71,7 @@ impl Workspaces {
     /// Puts a copy of a project at `path`.
     pub(super) fn copy_to(&self, code: Digest, path: &Path) -> Result<ProjectCopy, Error> {
         let mut copy = self
-            .copy_pool
+            .spare_copies
             .take(code)
             .map_or_else(|| self.new_copy(code), Ok)?;
         if let Err(error) = copy.move_to(path.to_owned()) {
@@ -84,9 +84,10 @@ impl Workspaces {
     /// Copies a project for the next trial that needs it, which then starts without a wait.
     pub fn prepare_ahead(&self, code: Digest) {
         // The directory of a local run is removed at its end, which waits for no copy.
-        let is_needed = self.remote.is_some() && !self.is_detached() && !self.copy_pool.has(code);
+        let is_needed =
+            self.remote.is_some() && !self.is_detached() && !self.spare_copies.has(code);
         if is_needed && let Ok(copy) = self.new_copy(code) {
-            self.copy_pool.add(copy);
+            self.spare_copies.add(copy);
         }
     }
 
@@ -97,10 +98,10 @@ impl Workspaces {
             && !self.is_detached()
             && copy.restore()
             // The removal of a local run's directory would miss a new name.
-            && (self.remote.is_none() || copy.move_to(self.next_pool_path()).is_ok())
+            && (self.remote.is_none() || copy.move_to(self.next_spare_path()).is_ok())
             && self.is_verified(copy.code);
         if is_reusable {
-            self.copy_pool.add(copy)
+            self.spare_copies.add(copy)
         } else {
             self.remove(&copy.path)
         }
@@ -108,20 +109,20 @@ impl Workspaces {
 
     /// Removes one expired copy.
     pub fn remove_surplus(&self, now: Instant) {
-        for copy in self.copy_pool.take_surplus(now).iter() {
+        for copy in self.spare_copies.take_surplus(now).iter() {
             self.remove(&copy.path);
         }
     }
 
-    pub(super) fn clear_pool(&self) {
-        let copies = std::mem::take(&mut *lock(&self.copy_pool.copies));
+    pub(super) fn clear_spare_copies(&self) {
+        let copies = std::mem::take(&mut *lock(&self.spare_copies.copies));
         for (copy, _) in copies.iter() {
             self.remove(&copy.path);
         }
     }
 
-    fn next_pool_path(&self) -> PathBuf {
-        let number = self.copy_pool.next.fetch_add(1, Ordering::Relaxed);
+    fn next_spare_path(&self) -> PathBuf {
+        let number = self.spare_copies.next.fetch_add(1, Ordering::Relaxed);
         self.directory.join(format!(".spare-{number:x}"))
     }
 
@@ -135,7 +136,7 @@ impl Workspaces {
 
         // A project that cannot be fetched gets no second try.
         self.project(code)?;
-        let path = self.next_pool_path();
+        let path = self.next_spare_path();
         let result = unpack(&path).or_else(|_| {
             // A file may be missing in the store, or damaged: all of them are checked again.
             self.invalidate(code);

@@ -37,7 +37,7 @@ use super::project_copy::ProjectCopy;
 use super::project_modules::ProjectModules;
 use super::returned_data::Returner;
 use super::shared_inputs::{InputGuard, SharedInputs};
-use super::spare_copies::CopyPool;
+use super::spare_copies::SpareCopies;
 use super::{
     EndedTrial, RemoteStore, Workspace, catalog_put, large_values, returned_data, select_artifacts,
     unstored_files,
@@ -141,7 +141,7 @@ pub struct Workspaces {
     pub(super) jobs_started: AtomicU64,
     /// Variables that trials inherit, and those with secrets.
     pub environment: OnceLock<Vec<(OsString, OsString)>>,
-    pub(super) copy_pool: CopyPool,
+    pub(super) spare_copies: SpareCopies,
     /// Set if the run is in place and has a snapshot.
     pub(super) modules: OnceLock<ProjectModules>,
     /// Why files of ended trials cannot be stored at the moment.
@@ -179,7 +179,7 @@ impl Workspaces {
             secret_caches: Arc::new(SecretCaches::new(settings.secrets)),
             jobs_started: AtomicU64::new(0),
             environment: OnceLock::new(),
-            copy_pool: CopyPool::new(),
+            spare_copies: SpareCopies::new(),
             modules: OnceLock::new(),
             stall_reason: Mutex::default(),
             is_detached: AtomicBool::new(false),
@@ -566,7 +566,7 @@ impl Workspaces {
     pub fn purge(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
         // The copies of projects that no trial has yet may have some of the files, too.
         lock(&self.projects).clear();
-        self.clear_pool();
+        self.clear_spare_copies();
         self.inputs.evict(u64::MAX);
         let store = self.store()?;
         if is_idle {
@@ -585,7 +585,7 @@ impl Workspaces {
 
     pub fn evict_caches(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
         lock(&self.projects).clear();
-        self.clear_pool();
+        self.clear_spare_copies();
         // Inputs can be unpacked again without a download, and may be links to blobs.
         self.inputs.evict(bytes);
         self.store()?.evict(bytes, is_idle)

@@ -1,4 +1,4 @@
-//! The variables that size the thread pools of numerical libraries. They default to a step's
+//! The variables that set how many threads numerical libraries use. They default to a step's
 //! `cpus`, because each library would otherwise start a thread for every CPU of the host.
 
 use std::ffi::{OsStr, OsString};

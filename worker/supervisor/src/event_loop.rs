@@ -25,7 +25,7 @@ use crate::output::PipeState;
 use crate::procfs::Orphans;
 use crate::protocol::{Event, FrameReader, OnClose, Stream};
 use crate::spawn::{SpawnError, Spawned};
-use crate::spawners::{FinishedJob, JobOutcome, SpawnPool};
+use crate::spawners::{FinishedJob, JobOutcome, Spawners};
 use crate::task::{Process, Task};
 use crate::task_table::TaskTable;
 use crate::watchdog::Watchdog;
@@ -91,7 +91,7 @@ pub struct Supervisor {
     /// Released pools that still have processes or tasks.
     pub(crate) released_pools: BTreeSet<u64>,
     pub(crate) tasks: TaskTable,
-    pub(crate) spawners: SpawnPool,
+    pub(crate) spawners: Spawners,
     pub(crate) outgoing: Outgoing,
     pub(crate) orphans: Orphans,
     pub(crate) cgroups: Option<Arc<CgroupParents>>,
@@ -175,7 +175,7 @@ impl Supervisor {
             awaiting_released: BTreeSet::new(),
             released_pools: BTreeSet::new(),
             tasks: TaskTable::default(),
-            spawners: SpawnPool::start(epoll.clone(), waker.clone())?,
+            spawners: Spawners::start(epoll.clone(), waker.clone())?,
             outgoing: Outgoing::default(),
             orphans: Orphans::current(),
             cgroups: None,

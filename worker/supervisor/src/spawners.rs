@@ -41,7 +41,7 @@ pub struct FinishedJob {
     pub outcome: JobOutcome,
 }
 
-pub struct SpawnPool {
+pub struct Spawners {
     shared: Arc<Shared>,
 }
 
@@ -96,7 +96,7 @@ impl Queue {
     }
 }
 
-impl SpawnPool {
+impl Spawners {
     pub fn start(epoll: Arc<OwnedFd>, waker: Arc<OwnedFd>) -> io::Result<Self> {
         let queue = Queue {
             cpu_queue: CpuQueue::new(0),
@@ -124,7 +124,7 @@ impl SpawnPool {
                 .stack_size(128 << 10)
                 .spawn(move || shared.serve())?;
         }
-        Ok(SpawnPool { shared })
+        Ok(Spawners { shared })
     }
 
     /// Sets the number of CPUs, which may differ between daemons.

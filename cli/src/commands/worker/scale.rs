@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use clap::Args;
-use dagmar_autoscaler::{Autoscaler, JobScheduler, PoolConfig, SchedulerCommand, WorkerTemplate};
+use dagmar_autoscaler::{Autoscaler, JobScheduler, ScalingGroup, SchedulerCommand, WorkerTemplate};
 use dagmar_client::connection::{Address, Scheme};
 use dagmar_client::contexts;
 use dagmar_common::error::{Code, Error, shell_quote};
@@ -65,7 +65,7 @@ pub struct ScaleArguments {
     #[arg(long, value_name = "IMAGE", required_if_eq("with", "k8s"))]
     pub image: Option<String>,
     /// Prefix for job and worker names
-    #[arg(long, value_name = "PREFIX", default_value = "dagmar", value_parser = pool_name)]
+    #[arg(long, value_name = "PREFIX", default_value = "dagmar", value_parser = group_name)]
     pub pool: String,
     /// Interval between polls of the queue
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = resources::parse_duration)]
@@ -83,13 +83,13 @@ pub struct ScaleArguments {
 
 #[derive(Debug, thiserror::Error)]
 #[error("expected 1 to 30 lowercase letters or digits")]
-struct InvalidPoolName;
+struct InvalidGroupName;
 
 /// Job names must also be valid Kubernetes names.
-fn pool_name(text: &str) -> Result<String, InvalidPoolName> {
+fn group_name(text: &str) -> Result<String, InvalidGroupName> {
     let is_allowed = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
     if !(1..=30).contains(&text.len()) || !text.chars().all(is_allowed) {
-        return Err(InvalidPoolName);
+        return Err(InvalidGroupName);
     }
     Ok(text.to_owned())
 }
@@ -119,7 +119,7 @@ pub fn execute(
         client,
         arguments.with.clone(),
         arguments.scheduler_arguments.clone(),
-        pool_config(arguments),
+        scaling_group(arguments),
         worker_template(session, arguments, &endpoints.first(), namespace)?,
         session.notices(),
     );
@@ -146,13 +146,13 @@ pub fn execute(
     Ok(Exit::Success)
 }
 
-fn pool_config(arguments: &ScaleArguments) -> PoolConfig {
+fn scaling_group(arguments: &ScaleArguments) -> ScalingGroup {
     let locations = [SecretLocation::Variable, SecretLocation::File];
     let secrets = arguments
         .secret
         .iter()
         .flat_map(|name| locations.map(|location| location.label(name)));
-    PoolConfig {
+    ScalingGroup {
         name: arguments.pool.clone(),
         max_workers: arguments.max_workers,
         steps_per_worker: arguments.steps_per_worker,

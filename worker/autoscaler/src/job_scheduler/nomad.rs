@@ -29,14 +29,14 @@ pub fn cancel(job: &str) -> Result<(), Error> {
         .map(drop)
 }
 
-pub fn list(pool: &str) -> Result<ActiveJobs, Error> {
+pub fn list(group: &str) -> Result<ActiveJobs, Error> {
     // Without `-X GET`, a pipe on its standard input would make it send a POST.
     let arguments = [
         "operator",
         "api",
         "-X",
         "GET",
-        &format!("/v1/jobs?prefix={pool}-"),
+        &format!("/v1/jobs?prefix={group}-"),
     ];
     Ok(active_jobs(
         &SchedulerCommand::new("nomad").args(arguments).run_json()?,

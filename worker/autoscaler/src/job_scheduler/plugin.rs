@@ -42,8 +42,8 @@ pub fn cancel(plugin: &Plugin, job: &str, arguments: &[String]) -> Result<(), Er
     Ok(())
 }
 
-pub fn list(plugin: &Plugin, pool: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
-    let params = json!({ "pool": pool, "arguments": arguments });
+pub fn list(plugin: &Plugin, group: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
+    let params = json!({ "pool": group, "arguments": arguments });
     let call = PluginCall {
         plugin,
         operation: PluginOperation::ListJobs,

@@ -2,14 +2,14 @@
 
 use super::*;
 
-fn pool() -> PoolConfig {
+fn group() -> ScalingGroup {
     let lifetime = Span::from_secs(3_600);
-    PoolConfig {
+    ScalingGroup {
         name: "p".to_owned(),
         max_workers: 5,
         steps_per_worker: 1,
         lifetime,
-        ..PoolConfig::default()
+        ..ScalingGroup::default()
     }
 }
 
@@ -28,14 +28,14 @@ struct Harness {
     /// Larger jobs are refused.
     cpus_max: u32,
     /// The results of the last poll.
-    review: PoolReview,
+    review: ScalingReview,
     requested: Vec<Job>,
     now: BootTime,
 }
 
 impl Harness {
-    fn new(pool: PoolConfig) -> Self {
-        let policy = ScalingPolicy::new(pool);
+    fn new(group: ScalingGroup) -> Self {
+        let policy = ScalingPolicy::new(group);
         let now = BootTime(0);
         let (observed, review, requested) = Default::default();
         Harness {
@@ -81,7 +81,7 @@ impl Harness {
 
 #[test]
 fn a_worker_is_started_once_for_each_step_up_to_the_limit() {
-    let mut harness = Harness::new(pool());
+    let mut harness = Harness::new(group());
     let demand = [queued(2, 4_000), queued(9, 1_000)];
     assert_eq!(harness.poll(&demand), [4, 4, 1, 1, 1]);
     assert_eq!(harness.poll(&demand), [0; 0]);
@@ -98,11 +98,11 @@ fn a_worker_is_started_once_for_each_step_up_to_the_limit() {
 }
 
 #[test]
-fn steps_share_a_worker_if_they_need_fractional_cpus_or_the_pool_allows_it() {
-    assert_eq!(Harness::new(pool()).poll(&[queued(8, 250)]), [1, 1]);
-    let mut several = Harness::new(PoolConfig {
+fn steps_share_a_worker_if_they_need_fractional_cpus_or_the_group_allows_it() {
+    assert_eq!(Harness::new(group()).poll(&[queued(8, 250)]), [1, 1]);
+    let mut several = Harness::new(ScalingGroup {
         steps_per_worker: 8,
-        ..pool()
+        ..group()
     });
     assert_eq!(
         several.poll(&[queued(17, 2_000), queued(3, 500)]),
@@ -125,7 +125,7 @@ fn a_job_asks_for_what_its_steps_ask_for() {
         time_limit,
         ..queued(1, 1_500)
     }];
-    let mut unlabelled = Harness::new(pool());
+    let mut unlabelled = Harness::new(group());
     assert_eq!(unlabelled.poll(&demand), [0; 0]);
     assert_eq!(
         unlabelled.review.unsatisfiable,
@@ -133,14 +133,14 @@ fn a_job_asks_for_what_its_steps_ask_for() {
     );
 
     let labels = vec![("zone".to_owned(), "a".to_owned())];
-    let mut harness = Harness::new(PoolConfig { labels, ..pool() });
+    let mut harness = Harness::new(ScalingGroup { labels, ..group() });
     harness.poll(&demand);
     let job = harness.requested.pop().expect("there is one");
     assert!(
         job.name.starts_with("p-") && job.name.ends_with("-00000065"),
         "{job:?}"
     );
-    assert!(pool().owns(&job.name) && !pool().owns("p-worker-1"));
+    assert!(group().owns(&job.name) && !group().owns("p-worker-1"));
 
     let time_limit = Some(Span::from_secs(3_600 + 600 + 120));
     let name = job.name.clone();
@@ -158,9 +158,9 @@ fn a_job_asks_for_what_its_steps_ask_for() {
 
 #[test]
 fn jobs_whose_workers_never_join_back_off() {
-    let mut harness = Harness::new(PoolConfig {
+    let mut harness = Harness::new(ScalingGroup {
         max_workers: 1,
-        ..pool()
+        ..group()
     });
     let mut submitted = Vec::new();
     for second in 0..200 {
@@ -181,9 +181,9 @@ fn jobs_whose_workers_never_join_back_off() {
 
 #[test]
 fn jobs_that_can_never_start_free_their_slots() {
-    let mut harness = Harness::new(PoolConfig {
+    let mut harness = Harness::new(ScalingGroup {
         max_workers: 2,
-        ..pool()
+        ..group()
     });
     let demand = [queued(2, 9_000), queued(1, 1_000)];
     assert_eq!(harness.poll(&demand), [9, 9]);
@@ -208,20 +208,20 @@ fn jobs_that_can_never_start_free_their_slots() {
 
 #[test]
 fn a_rejected_class_backs_off_and_frees_its_slots() {
-    let mut harness = Harness::new(pool());
+    let mut harness = Harness::new(group());
     let demand = [queued(9, 200_000), queued(2, 1_000)];
     assert_eq!(harness.poll(&demand), [200, 1, 1]);
     assert_eq!(harness.poll(&demand), [0; 0]);
-    assert_eq!(harness.review, PoolReview::default());
+    assert_eq!(harness.review, ScalingReview::default());
     harness.now = harness.now + BACKOFF_INITIAL;
     assert_eq!(harness.poll(&demand), [200]);
 }
 
 #[test]
 fn jobs_that_are_too_large_for_any_node_are_followed_by_smaller_ones() {
-    let mut harness = Harness::new(PoolConfig {
+    let mut harness = Harness::new(ScalingGroup {
         steps_per_worker: 16,
-        ..pool()
+        ..group()
     });
     let demand = [queued(12, 1_000)];
     harness.cpus_max = 8;
@@ -243,7 +243,7 @@ fn jobs_that_are_too_large_for_any_node_are_followed_by_smaller_ones() {
 
 #[test]
 fn steps_with_another_time_limit_do_not_wait_for_a_job() {
-    let mut harness = Harness::new(pool());
+    let mut harness = Harness::new(group());
     let with_time_limit = |time| Demand {
         time_limit: Some(Span::from_secs(time)),
         ..queued(1, 1_000)
@@ -290,9 +290,9 @@ fn workers_that_cannot_take_their_steps_are_reported_and_tried_one_by_one() {
         ..good.clone()
     };
     for (worker, reason) in [(bare, "`KEY` is not set"), (brief, "ends in 30")] {
-        let mut harness = Harness::new(PoolConfig {
+        let mut harness = Harness::new(ScalingGroup {
             labels: labels.clone(),
-            ..pool()
+            ..group()
         });
         assert_eq!(harness.poll(&demand), [1, 1]);
 
@@ -310,7 +310,7 @@ fn workers_that_cannot_take_their_steps_are_reported_and_tried_one_by_one() {
             [0; 0],
             "the idle workers are still there"
         );
-        assert_eq!(harness.review, PoolReview::default());
+        assert_eq!(harness.review, ScalingReview::default());
 
         harness.observed.jobs.clear();
         assert_eq!(harness.poll(&demand), [1]);
@@ -322,9 +322,9 @@ fn workers_that_cannot_take_their_steps_are_reported_and_tried_one_by_one() {
 #[test]
 fn a_job_stays_pending_until_the_configured_timeout() {
     let start_timeout = Some(Span::from_secs(60));
-    let mut harness = Harness::new(PoolConfig {
+    let mut harness = Harness::new(ScalingGroup {
         start_timeout,
-        ..pool()
+        ..group()
     });
     let mut cancelled = Vec::new();
     assert_eq!(harness.poll(&[queued(1, 1_000)]), [1]);

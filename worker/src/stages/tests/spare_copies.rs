@@ -14,17 +14,17 @@ fn a_project_is_copied_ahead_for_the_next_trial() {
         ..testing::start(1, "true")
     };
     let _first = fixture.prepare(start).unwrap().unwrap();
-    let pooled = loop {
-        match fixture.stages.workspaces.copy_pool.take(code) {
-            Some(pooled) => break pooled,
+    let spare = loop {
+        match fixture.stages.workspaces.spare_copies.take(code) {
+            Some(spare) => break spare,
             None => std::thread::yield_now(),
         }
     };
-    assert_eq!(fs::read(pooled.path.join("a/b.csv")).unwrap(), TEXT);
+    assert_eq!(fs::read(spare.path.join("a/b.csv")).unwrap(), TEXT);
 }
 
 /// Ends a trial that has added a file, and returns how many copies then wait for a trial.
-fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
+fn spares_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
     let _entered = Arc::new(StepRights {
         user: run_as.map(Arc::new),
         confinement: None,
@@ -73,18 +73,18 @@ fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
     run_job(workspaces, job_queue.recv().unwrap());
     assert!(!path.exists());
 
-    for pooled in workspaces.list() {
-        assert_eq!(fs::read(pooled.join("a/b.csv")).unwrap(), TEXT);
-        assert!(!pooled.join("a/secret").exists());
+    for spare in workspaces.list() {
+        assert_eq!(fs::read(spare.join("a/b.csv")).unwrap(), TEXT);
+        assert!(!spare.join("a/secret").exists());
     }
     workspaces.list().len()
 }
 
 #[test]
 fn only_the_copy_of_a_successful_trial_is_reused() {
-    assert_eq!(pooled_after(TrialStatus::Succeeded, None), 1);
+    assert_eq!(spares_after(TrialStatus::Succeeded, None), 1);
     assert_eq!(
-        pooled_after(TrialStatus::Failed(ExitReason::TimeLimit), None),
+        spares_after(TrialStatus::Failed(ExitReason::TimeLimit), None),
         0
     );
 }
@@ -94,11 +94,11 @@ fn a_copy_owned_by_another_user_is_not_reused() {
     // With the current user as the task user, file owners stay the same, so this needs no root.
     let mut run_as = RunAs::find(&rustix::process::geteuid().as_raw().to_string()).unwrap();
     run_as.gid = rustix::process::getegid().as_raw();
-    assert_eq!(pooled_after(TrialStatus::Succeeded, Some(run_as)), 0);
+    assert_eq!(spares_after(TrialStatus::Succeeded, Some(run_as)), 0);
 }
 
 #[test]
-fn an_idle_pool_shrinks_to_two_copies() {
+fn only_two_spare_copies_stay_while_idle() {
     let remote = MemoryStore::default();
     let code = project(&remote);
     let fixture = Fixture::isolated(&remote);
@@ -112,7 +112,7 @@ fn an_idle_pool_shrinks_to_two_copies() {
 
     workspaces.remove_surplus(started_at);
     assert_eq!(workspaces.list().len(), 4);
-    while let Some(due) = workspaces.copy_pool.next_expiry() {
+    while let Some(due) = workspaces.spare_copies.next_expiry() {
         workspaces.remove_surplus(due);
     }
 
