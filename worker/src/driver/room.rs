@@ -13,7 +13,7 @@ use dagmar_common::lease::TenantId;
 pub(super) struct Holdings {
     /// The resources of idle processes.
     pub idle: BTreeMap<String, u64>,
-    /// Released pools whose processes have not exited yet, in ascending order.
+    /// Released process sets whose processes have not exited yet, in ascending order.
     pub exiting: Vec<u64>,
 }
 
@@ -43,8 +43,8 @@ pub(super) struct Room {
 
 struct Waiter {
     tenant: TenantId,
-    /// None until enough is released. Pools that are released later are not waited for.
-    awaited_pools: Option<Vec<u64>>,
+    /// None until enough is released. Process sets that are released later are not waited for.
+    awaited_process_sets: Option<Vec<u64>>,
 }
 
 impl Room {
@@ -75,7 +75,7 @@ impl Room {
                 fence,
                 Waiter {
                     tenant,
-                    awaited_pools: None,
+                    awaited_process_sets: None,
                 },
             );
         }
@@ -99,14 +99,14 @@ impl Room {
     pub fn advance(&mut self) -> Vec<RoomRequest> {
         let mut requests = Vec::new();
         for (fence, mut waiter) in std::mem::take(&mut self.waiting) {
-            if waiter.awaited_pools.is_none() && self.make_room(fence, &mut requests) {
-                waiter.awaited_pools = Some(self.exiting_beside(&waiter.tenant).collect());
+            if waiter.awaited_process_sets.is_none() && self.make_room(fence, &mut requests) {
+                waiter.awaited_process_sets = Some(self.exiting_beside(&waiter.tenant).collect());
             }
             let is_awaited = |awaited: &Vec<u64>| {
                 self.exiting_beside(&waiter.tenant)
-                    .any(|pool| awaited.contains(&pool))
+                    .any(|set| awaited.contains(&set))
             };
-            if waiter.awaited_pools.as_ref().is_none_or(is_awaited) {
+            if waiter.awaited_process_sets.as_ref().is_none_or(is_awaited) {
                 self.waiting.insert(fence, waiter);
             } else {
                 requests.push(RoomRequest::Proceed {
@@ -168,7 +168,7 @@ impl Room {
         false
     }
 
-    /// A tenant's supervisor waits for its own pools.
+    /// A tenant's supervisor waits for its own process sets.
     fn exiting_beside(&self, tenant: &TenantId) -> impl Iterator<Item = u64> {
         let others = self
             .holdings

@@ -339,7 +339,7 @@ impl Tenant {
     fn report(&mut self) {
         let holdings = Holdings {
             idle: self.runner.idle_amounts(),
-            exiting: self.runner.exiting_pools(),
+            exiting: self.runner.exiting_process_sets(),
         };
         if self.reported.holdings.as_ref() != Some(&holdings) {
             self.reported.holdings = Some(holdings.clone());

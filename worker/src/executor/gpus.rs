@@ -65,8 +65,8 @@ impl GpuClaims {
 pub(super) struct GpuAllocator {
     offered: GpuOffer,
     holders: BTreeMap<Fence, Vec<String>>,
-    /// The GPUs that resident processes keep between their trials, by pool.
-    pools: BTreeMap<u64, Vec<String>>,
+    /// The GPUs that resident processes keep between their trials, by process set.
+    process_sets: BTreeMap<u64, Vec<String>>,
     claims: GpuClaims,
 }
 
@@ -95,25 +95,30 @@ impl GpuAllocator {
 
     /// Tells the other tenants what this one holds.
     pub fn update_claims(&self) {
-        let held = self.holders.values().chain(self.pools.values()).flatten();
+        let held = self
+            .holders
+            .values()
+            .chain(self.process_sets.values())
+            .flatten();
         self.claims.set(held.cloned().collect());
     }
 
     /// The same for a trial in a resident process, whose trials all get the same GPUs.
-    pub fn allocate_in_pool(&mut self, fence: Fence, task: &Task, pool: u64) -> bool {
-        if let Some(names) = self.pools.get(&pool) {
+    pub fn allocate_in_process_set(&mut self, fence: Fence, task: &Task, process_set: u64) -> bool {
+        if let Some(names) = self.process_sets.get(&process_set) {
             self.restore(fence, names.clone());
             return true;
         }
         let is_enough = self.allocate(fence, task);
         if is_enough {
-            self.pools.insert(pool, self.allocated_to(fence).to_vec());
+            self.process_sets
+                .insert(process_set, self.allocated_to(fence).to_vec());
         }
         is_enough
     }
 
-    pub fn release_pool(&mut self, pool: u64) {
-        if self.pools.remove(&pool).is_some() {
+    pub fn release_process_set(&mut self, process_set: u64) {
+        if self.process_sets.remove(&process_set).is_some() {
             self.update_claims();
         }
     }

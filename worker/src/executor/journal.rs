@@ -30,8 +30,8 @@ pub struct JournalEntry {
     pub start: StartTrial,
     pub segment: u32,
     pub gpus: Vec<String>,
-    /// The pool in whose directory it runs.
-    pub pool: Option<u64>,
+    /// The process set in whose directory it runs.
+    pub process_set: Option<u64>,
 }
 
 /// The writer of the journal. It is not fsynced: no process outlives its host.
@@ -78,7 +78,7 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
                 let gpus = words_after(lines, &fence.to_string())
                     .map(str::to_owned)
                     .collect();
-                let pool =
+                let process_set =
                     words_after(lines, &format!("pool-{fence}")).find_map(|word| word.parse().ok());
                 (
                     fence,
@@ -86,7 +86,7 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
                         start,
                         segment,
                         gpus,
-                        pool,
+                        process_set,
                     },
                 )
             })),
@@ -175,10 +175,13 @@ fn seal(encoder: &mut StartEncoder, entries: &[JournalEntry], out: &mut Vec<u8>)
     let Some(first) = entries.first() else { return };
     let with_gpus = entries.iter().filter(|entry| !entry.gpus.is_empty());
     let gpus = with_gpus.map(|entry| format!("{} {}\n", entry.start.fence, entry.gpus.join(" ")));
-    let pools = entries
-        .iter()
-        .filter_map(|entry| Some(format!("pool-{} {}\n", entry.start.fence, entry.pool?)));
-    let lines: String = gpus.chain(pools).collect();
+    let process_sets = entries.iter().filter_map(|entry| {
+        Some(format!(
+            "pool-{} {}\n",
+            entry.start.fence, entry.process_set?
+        ))
+    });
+    let lines: String = gpus.chain(process_sets).collect();
     let starts = entries.iter().map(|entry| entry.start.clone());
     let mut body = first.segment.to_le_bytes().to_vec();
     body.extend((lines.len() as u32).to_le_bytes());
@@ -199,7 +202,7 @@ mod tests {
             start: testing::start(fence, "true"),
             segment,
             gpus: Vec::new(),
-            pool: None,
+            process_set: None,
         }
     }
 
@@ -232,7 +235,7 @@ mod tests {
                 start,
                 segment: 3,
                 gpus: gpus.clone(),
-                pool: Some(9),
+                process_set: Some(9),
             }])
             .unwrap();
         let bytes = fs::read(&path).unwrap();
@@ -245,7 +248,7 @@ mod tests {
 
         let read = read(&path).unwrap();
         assert_eq!(
-            (read[&Fence(1)].pool, read[&Fence(2)].pool),
+            (read[&Fence(1)].process_set, read[&Fence(2)].process_set),
             (None, Some(9))
         );
         assert_eq!(read[&Fence(1)].start.task, task);
@@ -275,7 +278,7 @@ mod tests {
     fn a_journal_matches_the_golden_file() {
         let mut written = JournalEntry {
             gpus: vec!["GPU-7".to_owned()],
-            pool: Some(9),
+            process_set: Some(9),
             ..entry(2, 3)
         };
         written.start.name.namespace = "ml".parse().unwrap();
@@ -293,7 +296,7 @@ mod tests {
         .unwrap();
         let found = read(file.path()).unwrap().remove(&Fence(2)).unwrap();
         assert_eq!(
-            (found.segment, found.gpus, found.pool),
+            (found.segment, found.gpus, found.process_set),
             (3, written.gpus, Some(9))
         );
         assert_eq!(found.start.name.namespace, written.start.name.namespace);

@@ -156,7 +156,12 @@ impl Listener {
             Event::ForkUnavailable { reason } => {
                 info!("warm starts are disabled for Python steps: {reason}")
             }
-            Event::PoolReleased { pool } => drop(self.shared.trials().released_pools.remove(&pool)),
+            Event::ProcessSetReleased { process_set } => drop(
+                self.shared
+                    .trials()
+                    .released_process_sets
+                    .remove(&process_set),
+            ),
             Event::Welcome { .. } => {}
         }
     }

@@ -104,8 +104,8 @@ struct Reservation {
     attempt_variables: PackedStrings,
     home: Option<Arc<RunHome>>,
     home_variables: Vec<(String, Vec<u8>)>,
-    /// The pool of the resident process that serves it.
-    resident_pool: Option<u64>,
+    /// The set of the resident process that serves it.
+    process_set: Option<u64>,
 }
 
 impl TrialRunner {
@@ -160,7 +160,7 @@ impl TrialRunner {
             unconfirmed: BTreeSet::new(),
             workspaces: HashMap::new(),
             cold_steps: ColdSteps::default(),
-            released_pools: HashMap::new(),
+            released_process_sets: HashMap::new(),
             ended: HashMap::new(),
             pending_requests: RequestBatch::default(),
             supervisor_lost: false,
@@ -388,7 +388,7 @@ impl TrialRunner {
         let publishes = publishes(start, plan.workspace, &environment.output)?;
         let pool_lock = reservation.pool_lock.as_ref();
         push_lock_and_secrets(fence, pool_lock, &secrets.values, spawns);
-        resident_trials::push_requests(start, reservation.resident_pool, spawns);
+        resident_trials::push_requests(start, reservation.process_set, spawns);
         self.push_spawn(&plan, &environment, spawns);
 
         trials.records.requested(fence, recorded_trial(start));
@@ -485,14 +485,14 @@ impl TrialRunner {
             None => Vec::new(),
         };
 
-        let resident_pool = self.residents().pool_of(start.fence);
+        let process_set = self.residents().process_set_of(start.fence);
         Ok(Reservation {
             pool_lock,
             attempt,
             attempt_variables,
             home,
             home_variables,
-            resident_pool,
+            process_set,
         })
     }
 
@@ -504,7 +504,7 @@ impl TrialRunner {
         secrets: &TaskSecrets,
     ) -> Result<TrialEnvironment, StartRefusal> {
         let start = plan.start;
-        let is_resident = reservation.resident_pool.is_some();
+        let is_resident = reservation.process_set.is_some();
         let found = [&reservation.home_variables[..], &secrets.variables].concat();
         let variables = plan.line.variables(&start.task, &self.environment, &found);
 
@@ -541,7 +541,7 @@ impl TrialRunner {
         additions: &mut PackedStrings,
         spawns: &mut RequestBatch,
     ) -> Option<StepKey> {
-        if self.terminal.is_some() || self.is_adopted || reservation.resident_pool.is_some() {
+        if self.terminal.is_some() || self.is_adopted || reservation.process_set.is_some() {
             return None;
         }
         // The tracer would miss what a warm interpreter has imported.
@@ -789,7 +789,7 @@ fn publishes(
     }
     // The directory of a resident process is neither searched nor removed after a trial.
     let has_files = workspace
-        .is_some_and(|workspace| workspace.pool().is_none() || !start.task.keep.is_empty());
+        .is_some_and(|workspace| workspace.process_set().is_none() || !start.task.keep.is_empty());
     Ok(start.task.is_traced() || has_files || returns_data(&start.task))
 }
 

@@ -1,9 +1,10 @@
 //! Which resident process serves a trial, and when such processes exit (decision 0069).
 //!
-//! Trials that can share a process form a *group*. A group has *pools*, for which the supervisor
-//! starts processes as it needs them. Usually one pool takes all trials of its group. But a process
-//! that holds resources or has a directory is a pool of its own, and takes one trial at a time. The
-//! other trials wait here for whichever is free first, so that none is stuck behind a slow one.
+//! Trials that can share a process form a *group*. A group has *process sets*, for which the
+//! supervisor starts processes as it needs them. Usually one set takes all trials of its group. But
+//! a process that holds resources or has a directory is a set of its own, and takes one trial at a
+//! time. The other trials wait here for whichever is free first, so that none is stuck behind a
+//! slow one.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
@@ -18,26 +19,26 @@ use dagmar_common::record::compare::wildcard_path;
 use crate::stages::{ResidentFiles, Stages};
 use crate::task::resident_functions::process_arguments;
 
-/// The resident processes of a worker. Its pools outlive a supervisor; their processes do not.
+/// The resident processes of a worker. Its sets outlive a supervisor; their processes do not.
 #[derive(Default)]
 pub struct Residents {
     cpu_millis: u32,
     /// The worker's other resources.
     totals: Vec<(String, u64)>,
     groups: HashMap<GroupKey, Group>,
-    /// The group and the pool of each trial that has one.
+    /// The group and the set of each trial that has one.
     assigned: HashMap<Fence, (GroupKey, u64)>,
     /// The hash of the `env` of the first trial of each step, by its wildcard path.
     step_variables: HashMap<(RunNo, String), u64>,
-    /// Counts the uses of pools.
+    /// Counts the uses of sets.
     clock: u64,
-    /// Released pools, until the supervisor is notified.
+    /// Released sets, until the supervisor is notified.
     released: Vec<Arc<ResidentFiles>>,
 }
 
 type GroupKey = (RunNo, u64);
 
-/// A trial that can be prepared, and the files of its pool.
+/// A trial that can be prepared, and the files of its set.
 pub type Assignment = (StartTrial, Arc<ResidentFiles>);
 
 struct Group {
@@ -46,26 +47,26 @@ struct Group {
     amounts: Vec<(String, u64)>,
     has_directories: bool,
     /// The number of trials that can run at once.
-    pools_max: usize,
-    pools: Vec<Pool>,
+    sets_max: usize,
+    sets: Vec<ProcessSet>,
     waiting: VecDeque<StartTrial>,
     /// Whether its processes exit once they have no trial.
     is_released: bool,
 }
 
-struct Pool {
+struct ProcessSet {
     files: Arc<ResidentFiles>,
     trials: usize,
     last_used: u64,
 }
 
 impl Group {
-    fn has_one_pool(&self) -> bool {
+    fn has_one_set(&self) -> bool {
         self.amounts.is_empty() && !self.has_directories
     }
 
     fn is_idle(&self) -> bool {
-        self.pools.iter().all(|pool| pool.trials == 0)
+        self.sets.iter().all(|set| set.trials == 0)
     }
 }
 
@@ -88,13 +89,13 @@ impl Residents {
         let has_directories = stages.uses_workspace(&start);
         let key = self.key_of(&start, function, has_directories);
         let task = &start.task;
-        let pools_max = self.cpu_millis.checked_div(task.resources.cpu_millis);
+        let sets_max = self.cpu_millis.checked_div(task.resources.cpu_millis);
         let group = self.groups.entry(key).or_insert_with(|| Group {
             function: function.path.clone(),
             amounts: task.placement.amounts.clone(),
             has_directories,
-            pools_max: pools_max.map_or(usize::MAX, |count| count.max(1) as usize),
-            pools: Vec::new(),
+            sets_max: sets_max.map_or(usize::MAX, |count| count.max(1) as usize),
+            sets: Vec::new(),
             waiting: VecDeque::new(),
             is_released: false,
         });
@@ -103,14 +104,14 @@ impl Residents {
         self.assign_next(key, stages)
     }
 
-    /// Frees the pool of a trial that has left this worker, and returns the trial that is next.
+    /// Frees the set of a trial that has left this worker, and returns the trial that is next.
     pub fn end(&mut self, fence: Fence, stages: &Stages) -> Option<Assignment> {
         let (key, id) = self.assigned.remove(&fence)?;
-        let pools = &mut self.groups.get_mut(&key)?.pools;
-        let index = pools.iter().position(|pool| pool.files.pool == id)?;
-        pools[index].trials -= 1;
-        if pools[index].files.is_abandoned() {
-            self.released.push(pools.remove(index).files);
+        let sets = &mut self.groups.get_mut(&key)?.sets;
+        let index = sets.iter().position(|set| set.files.process_set == id)?;
+        sets[index].trials -= 1;
+        if sets[index].files.is_abandoned() {
+            self.released.push(sets.remove(index).files);
         }
         let next = self.assign_next(key, stages);
         if next.is_none() {
@@ -129,19 +130,19 @@ impl Residents {
         })
     }
 
-    pub fn pool_of(&self, fence: Fence) -> Option<u64> {
-        self.assigned.get(&fence).map(|(_, pool)| *pool)
+    pub fn process_set_of(&self, fence: Fence) -> Option<u64> {
+        self.assigned.get(&fence).map(|(_, set)| *set)
     }
 
-    /// Releases the pools of a function once they have no trial. Returns those that are busy, but
+    /// Releases the sets of a function once they have no trial. Returns those that are busy, but
     /// may have idle processes.
     pub fn release(&mut self, run: RunNo, function: &str) -> Vec<u64> {
         let mut busy = Vec::new();
         for (_, group) in self.groups.iter_mut().filter(|(key, _)| key.0 == run) {
             if group.function == function {
                 group.is_released = true;
-                if group.has_one_pool() && !group.is_idle() {
-                    busy.extend(group.pools.iter().map(|pool| pool.files.pool));
+                if group.has_one_set() && !group.is_idle() {
+                    busy.extend(group.sets.iter().map(|set| set.files.process_set));
                 }
             }
         }
@@ -149,8 +150,8 @@ impl Residents {
         busy
     }
 
-    /// Releases idle pools, the least recently used first, until the resources of `task` fit
-    /// beside those of the other pools and of the `running` trials.
+    /// Releases idle sets, the least recently used first, until the resources of `task` fit
+    /// beside those of the other sets and of the `running` trials.
     pub fn make_room<'a>(
         &mut self,
         (fence, task): (Fence, &'a Task),
@@ -170,10 +171,10 @@ impl Residents {
                 .map(|(_, task)| amount_of(&task.placement.amounts, name));
             let of_trials = of_trials.fold(0, u64::saturating_add);
             loop {
-                let of_pools = self.groups.values();
-                let of_pools =
-                    of_pools.map(|group| held(group).saturating_mul(group.pools.len() as u64));
-                if of_pools.fold(of_trials, u64::saturating_add) <= amount_of(&self.totals, name) {
+                let of_sets = self.groups.values();
+                let of_sets =
+                    of_sets.map(|group| held(group).saturating_mul(group.sets.len() as u64));
+                if of_sets.fold(of_trials, u64::saturating_add) <= amount_of(&self.totals, name) {
                     break;
                 }
                 if !self.release_oldest_holder(name) {
@@ -187,74 +188,75 @@ impl Residents {
     pub fn idle_amounts(&self) -> BTreeMap<String, u64> {
         let mut amounts = BTreeMap::<String, u64>::new();
         for group in self.groups.values() {
-            let idle_pools = group.pools.iter().filter(|pool| pool.trials == 0).count() as u64;
+            let idle_sets = group.sets.iter().filter(|set| set.trials == 0).count() as u64;
             for (resource, amount) in &group.amounts {
                 let total = amounts.entry(resource.clone()).or_default();
-                *total = total.saturating_add(amount.saturating_mul(idle_pools));
+                *total = total.saturating_add(amount.saturating_mul(idle_sets));
             }
         }
         amounts.retain(|_, amount| *amount > 0);
         amounts
     }
 
-    /// Releases the least recently used idle pool that holds a resource; false if there is none.
+    /// Releases the least recently used idle set that holds a resource; false if there is none.
     pub fn release_oldest_holder(&mut self, resource: &str) -> bool {
-        let oldest = self.idle_holders(resource).map(|pool| pool.last_used).min();
+        let oldest = self.idle_holders(resource).map(|set| set.last_used).min();
         let Some(oldest) = oldest else { return false };
-        self.release_idle(|_, _, pool| pool.last_used == oldest);
+        self.release_idle(|_, _, set| set.last_used == oldest);
         true
     }
 
-    fn idle_holders(&self, resource: &str) -> impl Iterator<Item = &Pool> {
+    fn idle_holders(&self, resource: &str) -> impl Iterator<Item = &ProcessSet> {
         self.groups.values().flat_map(move |group| {
             let amount = amount_of(&group.amounts, resource);
             group
-                .pools
+                .sets
                 .iter()
-                .filter(move |pool| amount > 0 && pool.trials == 0)
+                .filter(move |set| amount > 0 && set.trials == 0)
         })
     }
 
-    /// Takes the pools that the supervisor has to release.
+    /// Takes the sets that the supervisor has to release.
     pub fn take_released(&mut self) -> Vec<Arc<ResidentFiles>> {
         std::mem::take(&mut self.released)
     }
 
-    /// Gives the first waiting trial of a group a pool, if one is free or can be added.
+    /// Gives the first waiting trial of a group a set, if one is free or can be added.
     fn assign_next(&mut self, key: GroupKey, stages: &Stages) -> Option<Assignment> {
         let group = self
             .groups
             .get_mut(&key)
             .filter(|group| !group.waiting.is_empty())?;
-        let is_shared = group.has_one_pool();
+        let is_shared = group.has_one_set();
         let free = group
-            .pools
+            .sets
             .iter()
             .enumerate()
-            .filter(|(_, pool)| is_shared || pool.trials == 0);
-        let index = match free.max_by_key(|(_, pool)| pool.last_used) {
+            .filter(|(_, set)| is_shared || set.trials == 0);
+        let index = match free.max_by_key(|(_, set)| set.last_used) {
             Some((index, _)) => index,
-            None if group.pools.len() < group.pools_max => {
-                // Random, because the supervisor may still have pools of an earlier daemon.
+            None if group.sets.len() < group.sets_max => {
+                // Random, because the supervisor may still have sets of an earlier daemon.
                 let id = RandomState::new().hash_one(self.clock);
                 let files = stages.resident_files(id, group.has_directories);
-                group.pools.push(Pool {
+                group.sets.push(ProcessSet {
                     files,
                     trials: 0,
                     last_used: 0,
                 });
-                group.pools.len() - 1
+                group.sets.len() - 1
             }
             None => return None,
         };
 
         let start = group.waiting.pop_front()?;
-        let pool = &mut group.pools[index];
+        let set = &mut group.sets[index];
         self.clock += 1;
-        pool.trials = pool.trials + 1;
-        pool.last_used = self.clock;
-        self.assigned.insert(start.fence, (key, pool.files.pool));
-        Some((start, pool.files.clone()))
+        set.trials += 1;
+        set.last_used = self.clock;
+        self.assigned
+            .insert(start.fence, (key, set.files.process_set));
+        Some((start, set.files.clone()))
     }
 
     /// Releases what is not needed after a trial of this group has ended.
@@ -262,7 +264,7 @@ impl Residents {
         if self
             .groups
             .get(&key)
-            .is_some_and(|group| group.is_released || group.pools.is_empty())
+            .is_some_and(|group| group.is_released || group.sets.is_empty())
         {
             self.release_idle(|_, group, _| group.is_released);
         }
@@ -270,7 +272,7 @@ impl Residents {
         let idle = || self.groups.iter().filter(|(_, group)| group.is_idle());
         if self.groups.len() > IDLE_RESIDENT_GROUPS_MAX && idle().count() > IDLE_RESIDENT_GROUPS_MAX
         {
-            let last_used = |group: &Group| group.pools.iter().map(|pool| pool.last_used).max();
+            let last_used = |group: &Group| group.sets.iter().map(|set| set.last_used).max();
             let oldest = idle()
                 .min_by_key(|(_, group)| last_used(group))
                 .map(|(key, _)| *key);
@@ -278,21 +280,21 @@ impl Residents {
         }
     }
 
-    fn release_idle(&mut self, is_selected: impl Fn(GroupKey, &Group, &Pool) -> bool) {
+    fn release_idle(&mut self, is_selected: impl Fn(GroupKey, &Group, &ProcessSet) -> bool) {
         for (key, group) in &mut self.groups {
-            let is_released = |pool: &Pool| pool.trials == 0 && is_selected(*key, group, pool);
-            let selected: Vec<usize> = (0..group.pools.len())
+            let is_released = |set: &ProcessSet| set.trials == 0 && is_selected(*key, group, set);
+            let selected: Vec<usize> = (0..group.sets.len())
                 .rev()
-                .filter(|index| is_released(&group.pools[*index]))
+                .filter(|index| is_released(&group.sets[*index]))
                 .collect();
             self.released.extend(
                 selected
                     .into_iter()
-                    .map(|index| group.pools.remove(index).files),
+                    .map(|index| group.sets.remove(index).files),
             );
         }
 
-        self.groups.retain(|_, group| !group.pools.is_empty());
+        self.groups.retain(|_, group| !group.sets.is_empty());
         self.step_variables
             .retain(|(run, _), _| self.groups.keys().any(|key| key.0 == *run));
     }

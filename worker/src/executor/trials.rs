@@ -81,8 +81,8 @@ pub(super) struct Trials {
     /// Trials whose process has ended, and whose files are still to be stored.
     pub(super) ended: HashMap<Fence, EndedTrial>,
     pub(super) cold_steps: ColdSteps,
-    /// The files of released pools, until their processes are gone.
-    pub(super) released_pools: HashMap<u64, Arc<ResidentFiles>>,
+    /// The files of released process sets, until their processes are gone.
+    pub(super) released_process_sets: HashMap<u64, Arc<ResidentFiles>>,
     /// Requests that are sent together with the next spawns.
     pub(super) pending_requests: RequestBatch,
     /// The supervisor is gone.
@@ -223,13 +223,14 @@ impl Trials {
         Some(running)
     }
 
-    /// Makes the processes of these pools exit, with the next requests.
-    pub(super) fn release_pools(&mut self, pools: Vec<Arc<ResidentFiles>>) {
-        for files in pools {
-            let pool = files.pool;
-            self.gpus.release_pool(pool);
-            self.pending_requests.push(&Request::ReleasePool { pool });
-            self.released_pools.insert(pool, files);
+    /// Makes the processes of these sets exit, with the next requests.
+    pub(super) fn release_process_sets(&mut self, process_sets: Vec<Arc<ResidentFiles>>) {
+        for files in process_sets {
+            let process_set = files.process_set;
+            self.gpus.release_process_set(process_set);
+            self.pending_requests
+                .push(&Request::ReleaseProcessSet { process_set });
+            self.released_process_sets.insert(process_set, files);
         }
     }
 
@@ -246,15 +247,15 @@ impl Trials {
     pub(super) fn journal_starts(&mut self, starts: &[StartTrial], segment: u32) -> io::Result<()> {
         let entries = starts.iter().map(|start| {
             let gpus = self.gpus.allocated_to(start.fence).to_vec();
-            let pool = self
+            let process_set = self
                 .running
                 .get(&start.fence)
-                .and_then(|trial| trial.workspace.as_ref()?.pool());
+                .and_then(|trial| trial.workspace.as_ref()?.process_set());
             JournalEntry {
                 start: start.clone(),
                 segment,
                 gpus,
-                pool,
+                process_set,
             }
         });
         self.journal.add(entries.collect())

@@ -592,9 +592,9 @@ impl Workspace {
             .unwrap_or(&self.path)
     }
 
-    /// The pool of the resident process whose directory this is.
-    pub fn pool(&self) -> Option<u64> {
-        self.resident.as_ref().map(|files| files.pool)
+    /// The set of the resident process whose directory this is.
+    pub fn process_set(&self) -> Option<u64> {
+        self.resident.as_ref().map(|files| files.process_set)
     }
 
     /// The project that was copied there, as far as this daemon knows.

@@ -30,9 +30,9 @@ use crate::run_as;
 use crate::task::location::task_directory;
 use crate::virtual_environment::ResolvedEnvironment;
 
-/// The files of one pool of resident processes. They are given up with this value.
+/// The files of one set of resident processes. They are given up with this value.
 pub struct ResidentFiles {
-    pub pool: u64,
+    pub process_set: u64,
     /// None if the trials run in place.
     pub(super) directory: Option<PathBuf>,
     /// None until the directory exists.
@@ -93,7 +93,7 @@ impl ResidentFiles {
 impl std::fmt::Debug for ResidentFiles {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ResidentFiles")
-            .field("pool", &self.pool)
+            .field("process_set", &self.process_set)
             .finish_non_exhaustive()
     }
 }
@@ -113,10 +113,14 @@ impl Stages {
         !self.workspaces.is_in_place(start) && self.needs_preparation(start)
     }
 
-    pub fn resident_files(&self, pool: u64, has_directory: bool) -> Arc<ResidentFiles> {
-        let directory = || self.workspaces.directory.join(format!("resident-{pool:x}"));
+    pub fn resident_files(&self, process_set: u64, has_directory: bool) -> Arc<ResidentFiles> {
+        let directory = || {
+            self.workspaces
+                .directory
+                .join(format!("resident-{process_set:x}"))
+        };
         Arc::new(ResidentFiles {
-            pool,
+            process_set,
             directory: has_directory.then(directory),
             contents: Mutex::default(),
             inputs: Mutex::default(),
@@ -152,9 +156,9 @@ impl Stages {
         Some(workspace)
     }
 
-    /// The workspace of a trial that an earlier daemon started in the directory of a pool.
-    pub fn adopt_resident(&self, start: &StartTrial, pool: u64) -> Workspace {
-        let files = self.resident_files(pool, true);
+    /// The workspace of a trial that an earlier daemon started in the directory of a process set.
+    pub fn adopt_resident(&self, start: &StartTrial, process_set: u64) -> Workspace {
+        let files = self.resident_files(process_set, true);
         self.assign_resident(start, &files);
         self.resume_checkpoints(start.fence);
         let path = self.workspaces.workspace_of(start.fence);

@@ -84,12 +84,12 @@ pub struct Supervisor {
     pub(crate) mask_cache: MaskCache,
     /// Fork keys of tasks that are about to be spawned, by fence.
     pub(crate) fork_keys: BTreeMap<u64, ForkKey>,
-    /// Pools of tasks that are about to be spawned, by fence.
-    pub(crate) pools: BTreeMap<u64, u64>,
-    /// Tasks that are about to be spawned, and wait for the processes of released pools.
+    /// Process sets of tasks that are about to be spawned, by fence.
+    pub(crate) process_sets: BTreeMap<u64, u64>,
+    /// Tasks that are about to be spawned, and wait for the processes of released process sets.
     pub(crate) awaiting_released: BTreeSet<u64>,
-    /// Released pools that still have processes or tasks.
-    pub(crate) released_pools: BTreeSet<u64>,
+    /// Released process sets that still have processes or tasks.
+    pub(crate) released_process_sets: BTreeSet<u64>,
     pub(crate) tasks: TaskTable,
     pub(crate) spawners: Spawners,
     pub(crate) outgoing: Outgoing,
@@ -171,9 +171,9 @@ impl Supervisor {
             masks: BTreeMap::new(),
             mask_cache: MaskCache::default(),
             fork_keys: BTreeMap::new(),
-            pools: BTreeMap::new(),
+            process_sets: BTreeMap::new(),
             awaiting_released: BTreeSet::new(),
-            released_pools: BTreeSet::new(),
+            released_process_sets: BTreeSet::new(),
             tasks: TaskTable::default(),
             spawners: Spawners::start(epoll.clone(), waker.clone())?,
             outgoing: Outgoing::default(),

@@ -69,19 +69,19 @@ pub enum Request<'a> {
         changes: PackedView<'a>,
         argv: PackedView<'a>,
     },
-    /// The next spawn with this fence goes to an idle resident process of this pool, or starts one.
+    /// The next spawn with this fence goes to an idle resident process of this set, or starts one.
     Resident {
         fence: u64,
-        pool: u64,
+        process_set: u64,
     },
-    /// The next spawn with this fence needs resources that released pools may hold. It waits until
+    /// The next spawn with this fence needs resources that released sets may hold. It waits until
     /// their idle processes are gone.
     AwaitReleased {
         fence: u64,
     },
-    /// Makes the processes of a pool exit once they have no task.
-    ReleasePool {
-        pool: u64,
+    /// Makes the processes of a process set exit once they have no task.
+    ReleaseProcessSet {
+        process_set: u64,
     },
     Spawn(Spawn<'a>),
     /// Sends TERM, then KILL after the grace.
@@ -220,9 +220,9 @@ pub enum Event<'a> {
         started: bool,
     },
     TaskList(Vec<ListedTask>),
-    /// No process of a released pool is left.
-    PoolReleased {
-        pool: u64,
+    /// No process of a released process set is left.
+    ProcessSetReleased {
+        process_set: u64,
     },
     /// Tasks that could be forked start cold from now on.
     ForkUnavailable {
@@ -373,7 +373,7 @@ mod kind {
     pub const RECALL: u8 = 14;
     pub const RESIDENT: u8 = 15;
     pub const AWAIT_RELEASED: u8 = 16;
-    pub const RELEASE_POOL: u8 = 17;
+    pub const RELEASE_PROCESS_SET: u8 = 17;
     pub const USE_CGROUPS: u8 = 18;
     pub const WELCOME: u8 = 129;
     pub const STARTED: u8 = 130;
@@ -384,5 +384,5 @@ mod kind {
     pub const REJECTED: u8 = 135;
     pub const TASK_LIST: u8 = 136;
     pub const FORK_UNAVAILABLE: u8 = 137;
-    pub const POOL_RELEASED: u8 = 138;
+    pub const PROCESS_SET_RELEASED: u8 = 138;
 }

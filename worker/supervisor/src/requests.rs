@@ -84,14 +84,14 @@ impl Supervisor {
                 changes,
                 argv,
             } => self.set_fork_key(fence, environment, changes, argv),
-            Request::Resident { fence, pool } => {
-                self.pools.insert(fence, pool);
+            Request::Resident { fence, process_set } => {
+                self.process_sets.insert(fence, process_set);
             }
             Request::AwaitReleased { fence } => {
                 self.awaiting_released.insert(fence);
             }
-            Request::ReleasePool { pool } => {
-                self.released_pools.insert(pool);
+            Request::ReleaseProcessSet { process_set } => {
+                self.released_process_sets.insert(process_set);
                 self.dismiss_released(now);
             }
             Request::Spawn(spawn) => self.start(&spawn),
@@ -116,7 +116,7 @@ impl Supervisor {
         self.cgroups = None;
         self.outgoing.outlives_daemon = on_close != OnClose::Kill;
         self.spawners.resize(cpu_millis);
-        self.release_all_pools(now);
+        self.release_all_process_sets(now);
 
         // The first mark stays, because running processes carry it.
         if self.environments.mark().is_empty() {
@@ -181,7 +181,7 @@ impl Supervisor {
         let lock = self.locks.remove(&spawn.fence);
         let masks = self.masks.remove(&spawn.fence);
         let fork_key = self.fork_keys.remove(&spawn.fence);
-        let pool = self.pools.remove(&spawn.fence);
+        let process_set = self.process_sets.remove(&spawn.fence);
         let awaits_released = self.awaiting_released.remove(&spawn.fence);
 
         let environment = match self.environments.get(spawn.environment) {
@@ -202,8 +202,12 @@ impl Supervisor {
             return;
         }
 
-        let slot = self.tasks.insert(Task::new(spawn, masks, pool));
-        let exit_wait_us = if pool.is_some() { 0 } else { EXIT_WAIT_US };
+        let slot = self.tasks.insert(Task::new(spawn, masks, process_set));
+        let exit_wait_us = if process_set.is_some() {
+            0
+        } else {
+            EXIT_WAIT_US
+        };
         let fence = spawn.fence;
         let limits = spawn.limits;
         let needs_cgroup = limits.memory.is_some() || limits.processes.is_some();
@@ -230,8 +234,8 @@ impl Supervisor {
             argv: spawn.argv.to_packed(),
             fork_key,
             limits,
-            resident: pool.map(|pool| ResidentJob {
-                pool,
+            resident: process_set.map(|process_set| ResidentJob {
+                process_set,
                 fence: spawn.fence,
             }),
             awaits_released,

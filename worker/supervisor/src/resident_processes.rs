@@ -1,7 +1,7 @@
 //! Resident processes: each runs one task after another (decision 0069).
 //!
-//! The daemon puts a task into a *pool*. When its CPUs are free, the task goes to an idle process
-//! of that pool. If there is none it starts like any other, and its process joins the pool. A
+//! The daemon puts a task into a *process set*. When its CPUs are free, the task goes to an idle
+//! process of that set. If there is none it starts like any other, and its process joins the set. A
 //! process keeps its pipes and its slot in the task table for life, so the tasks move to that slot.
 //!
 //! File 3 of the process is a socket. The process sends messages of two bytes and its usage so far:
@@ -68,7 +68,7 @@ impl Messages {
 /// A task for a resident process.
 #[derive(Clone, Copy, Debug)]
 pub struct ResidentJob {
-    pub pool: u64,
+    pub process_set: u64,
     pub fence: u64,
 }
 
@@ -215,11 +215,11 @@ fn changes(old: [PackedView<'_>; 2], new: [PackedView<'_>; 2]) -> PackedStrings 
 }
 
 impl Supervisor {
-    /// Starts the tasks of pools whose CPUs are free. This is done here, and not by a spawn thread,
+    /// Starts the tasks of sets whose CPUs are free. This is done here, and not by a spawn thread,
     /// so that the end of one task and the start of the next cost one wakeup.
     pub(crate) fn start_resident_tasks(&mut self, now: u64) {
-        while let Some((job, ResidentJob { pool, fence })) = self.spawners.pop_resident() {
-            let Some(slot) = self.tasks.move_to_idle(job.slot, pool, now) else {
+        while let Some((job, ResidentJob { process_set, fence })) = self.spawners.pop_resident() {
+            let Some(slot) = self.tasks.move_to_idle(job.slot, process_set, now) else {
                 self.spawners.start_process(job);
                 continue;
             };
@@ -320,24 +320,29 @@ impl Supervisor {
         self.spawners.release(cpu_millis);
     }
 
-    /// A new daemon knows no pool of its predecessor.
-    pub(crate) fn release_all_pools(&mut self, now: u64) {
-        self.released_pools
-            .extend(self.tasks.iter().filter_map(|task| task.pool));
+    /// A new daemon knows no process set of its predecessor.
+    pub(crate) fn release_all_process_sets(&mut self, now: u64) {
+        self.released_process_sets
+            .extend(self.tasks.iter().filter_map(|task| task.process_set));
         self.dismiss_released(now);
     }
 
-    /// Dismisses the idle processes of released pools, and reports the pools that are gone.
+    /// Dismisses the idle processes of released sets, and reports the sets that are gone.
     pub(crate) fn dismiss_released(&mut self, now: u64) {
-        if self.released_pools.is_empty() {
+        if self.released_process_sets.is_empty() {
             return;
         }
         let mut is_any_exiting = false;
-        for pool in self.released_pools.clone() {
-            let tasks = || self.tasks.iter().filter(|task| task.pool == Some(pool));
+        for process_set in self.released_process_sets.clone() {
+            let tasks = || {
+                self.tasks
+                    .iter()
+                    .filter(|task| task.process_set == Some(process_set))
+            };
             if tasks().next().is_none() {
-                self.released_pools.remove(&pool);
-                self.outgoing.push(&Event::PoolReleased { pool });
+                self.released_process_sets.remove(&process_set);
+                self.outgoing
+                    .push(&Event::ProcessSetReleased { process_set });
                 continue;
             }
 
@@ -345,7 +350,7 @@ impl Supervisor {
             if tasks().any(|task| task.process.is_none()) {
                 continue;
             }
-            for slot in self.tasks.idle_slots(pool) {
+            for slot in self.tasks.idle_slots(process_set) {
                 is_any_exiting = true;
                 let Some(task) = self.tasks.get_mut(slot) else {
                     continue;

@@ -46,7 +46,7 @@ pub struct Job {
     pub fork_key: Option<ForkKey>,
     pub limits: Limits,
     pub resident: Option<ResidentJob>,
-    /// Whether it waits until the idle processes of released pools are gone.
+    /// Whether it waits until the idle processes of released process sets are gone.
     pub awaits_released: bool,
     pub cgroup: Option<CgroupJob>,
     /// The lock that the task holds.

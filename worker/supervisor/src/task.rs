@@ -37,8 +37,8 @@ pub struct Task {
     grace_us: u64,
     pub exclusive: bool,
     pub limits: Limits,
-    /// The pool of its resident process.
-    pub pool: Option<u64>,
+    /// The set of its resident process.
+    pub process_set: Option<u64>,
     /// Whether its end was reported, and only its resident process is left.
     pub is_idle: bool,
     /// A request that arrived while a spawn thread was starting the task.
@@ -92,7 +92,7 @@ pub struct LeaderExit {
 }
 
 impl Task {
-    pub fn new(spawn: &Spawn<'_>, masks: Option<Masks>, pool: Option<u64>) -> Self {
+    pub fn new(spawn: &Spawn<'_>, masks: Option<Masks>, process_set: Option<u64>) -> Self {
         Task {
             fence: spawn.fence,
             output_max: spawn.output_max,
@@ -101,7 +101,7 @@ impl Task {
             grace_us: spawn.grace_us,
             exclusive: spawn.exclusive,
             limits: spawn.limits,
-            pool,
+            process_set,
             is_idle: false,
             stop_request: None,
             process: None,

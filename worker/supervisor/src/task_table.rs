@@ -57,10 +57,10 @@ impl TaskTable {
         Some(task)
     }
 
-    /// Starts a task in an idle process of its pool, and returns its new slot; None if there is no
+    /// Starts a task in an idle process of its set, and returns its new slot; None if there is no
     /// such process.
-    pub fn move_to_idle(&mut self, slot: u32, pool: u64, now: u64) -> Option<u32> {
-        let fits = |task: &Task| task.pool == Some(pool) && task.is_available();
+    pub fn move_to_idle(&mut self, slot: u32, process_set: u64, now: u64) -> Option<u32> {
+        let fits = |task: &Task| task.process_set == Some(process_set) && task.is_available();
         let index = self
             .idle
             .iter()
@@ -73,9 +73,12 @@ impl TaskTable {
         Some(slot)
     }
 
-    pub fn idle_slots(&self, pool: u64) -> Vec<u32> {
-        let is_in_pool = |slot: &u32| self.get(*slot).is_some_and(|task| task.pool == Some(pool));
-        self.idle.iter().copied().filter(is_in_pool).collect()
+    pub fn idle_slots(&self, process_set: u64) -> Vec<u32> {
+        let is_in_set = |slot: &u32| {
+            self.get(*slot)
+                .is_some_and(|task| task.process_set == Some(process_set))
+        };
+        self.idle.iter().copied().filter(is_in_set).collect()
     }
 
     fn get(&self, slot: u32) -> Option<&Task> {

@@ -162,7 +162,7 @@ fn describe(message: SupervisorMessage<'_>) -> Option<String> {
             format!("{fence} not started")
         }
         SupervisorMessage::Event(
-            Event::Welcome { .. } | Event::TaskList(_) | Event::PoolReleased { .. },
+            Event::Welcome { .. } | Event::TaskList(_) | Event::ProcessSetReleased { .. },
         )
         | SupervisorMessage::EndOfBatch => return None,
         SupervisorMessage::Closed { .. } => "closed".into(),

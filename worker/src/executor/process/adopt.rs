@@ -124,7 +124,7 @@ fn adopt(
         unconfirmed,
         workspaces: HashMap::new(),
         cold_steps: ColdSteps::default(),
-        released_pools: HashMap::new(),
+        released_process_sets: HashMap::new(),
         ended: HashMap::new(),
         pending_requests: RequestBatch::default(),
         supervisor_lost: false,
@@ -182,8 +182,8 @@ fn adopt_trial(
 ) -> RunningTrial {
     let output = environments.output_path(trial.trial.run, fence);
     let run = entry.map(|entry| entry.start.name.run_id.clone());
-    let workspace = match entry.and_then(|entry| Some((&entry.start, entry.pool?))) {
-        Some((start, pool)) => Some(stages.adopt_resident(start, pool)),
+    let workspace = match entry.and_then(|entry| Some((&entry.start, entry.process_set?))) {
+        Some((start, process_set)) => Some(stages.adopt_resident(start, process_set)),
         None => stages.adopt_workspace(fence, run),
     };
 

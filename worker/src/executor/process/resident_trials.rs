@@ -1,4 +1,4 @@
-//! The runner's side of resident processes: their pools at the supervisor, and their GPUs.
+//! The runner's side of resident processes: their process sets at the supervisor, and their GPUs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
@@ -53,7 +53,10 @@ impl TrialRunner {
     /// trials.
     pub fn release_residents(&self, run: RunNo, function: &str) {
         let busy = self.residents().release(run, function);
-        self.send_all(busy.into_iter().map(|pool| Request::ReleasePool { pool }));
+        self.send_all(
+            busy.into_iter()
+                .map(|process_set| Request::ReleaseProcessSet { process_set }),
+        );
         self.send_releases();
     }
 
@@ -76,11 +79,12 @@ impl TrialRunner {
         self.send_releases();
     }
 
-    /// The released pools whose processes still hold their resources, in ascending order.
-    pub fn exiting_pools(&self) -> Vec<u64> {
-        let mut pools = Vec::from_iter(self.shared.trials().released_pools.keys().copied());
-        pools.sort_unstable();
-        pools
+    /// The released process sets whose processes still hold their resources, in ascending order.
+    pub fn exiting_process_sets(&self) -> Vec<u64> {
+        let mut process_sets =
+            Vec::from_iter(self.shared.trials().released_process_sets.keys().copied());
+        process_sets.sort_unstable();
+        process_sets
     }
 
     pub fn running_task(&self, fence: Fence) -> Option<Arc<Task>> {
@@ -110,9 +114,11 @@ impl TrialRunner {
             .iter()
             .map(|(fence, trial)| (*fence, &*trial.task_and_dir.0));
         residents.make_room((fence, task), running);
-        trials.release_pools(residents.take_released());
-        match residents.pool_of(fence) {
-            Some(pool) => trials.gpus.allocate_in_pool(fence, task, pool),
+        trials.release_process_sets(residents.take_released());
+        match residents.process_set_of(fence) {
+            Some(process_set) => trials
+                .gpus
+                .allocate_in_process_set(fence, task, process_set),
             None => trials.gpus.allocate(fence, task),
         }
     }
@@ -125,17 +131,21 @@ impl TrialRunner {
         let released = self.residents().take_released();
         if !released.is_empty() {
             let mut trials = self.shared.trials();
-            trials.release_pools(released);
+            trials.release_process_sets(released);
             self.send(&std::mem::take(&mut trials.pending_requests));
         }
     }
 }
 
 /// Sends what the supervisor must know about resident processes before it starts a trial.
-pub(super) fn push_requests(start: &StartTrial, pool: Option<u64>, spawns: &mut RequestBatch) {
+pub(super) fn push_requests(
+    start: &StartTrial,
+    process_set: Option<u64>,
+    spawns: &mut RequestBatch,
+) {
     let fence = start.fence.0;
-    if let Some(pool) = pool {
-        spawns.push(&Request::Resident { fence, pool });
+    if let Some(process_set) = process_set {
+        spawns.push(&Request::Resident { fence, process_set });
     }
     if !start.task.placement.amounts.is_empty() {
         spawns.push(&Request::AwaitReleased { fence });

@@ -39,32 +39,32 @@ impl Worker {
         }
     }
 
-    /// The pool of a new trial; None if it waits.
+    /// The set of a new trial; None if it waits.
     fn admit(&mut self, fence: u64, path: &str, amounts: &[(&str, u64)]) -> Option<u64> {
         let (start, function) = trial(fence, path, amounts);
         self.residents
             .admit(start, &self.stages, &function)
-            .map(|(_, files)| files.pool)
+            .map(|(_, files)| files.process_set)
     }
 
-    /// The fence and the pool of the trial that is next.
+    /// The fence and the set of the trial that is next.
     fn end(&mut self, fence: u64) -> Option<(u64, u64)> {
         let next = self.residents.end(Fence(fence), &self.stages);
-        next.map(|(start, files)| (start.fence.0, files.pool))
+        next.map(|(start, files)| (start.fence.0, files.process_set))
     }
 
-    /// Runs a trial to its end, and returns its pool.
+    /// Runs a trial to its end, and returns its set.
     fn run(&mut self, fence: u64, path: &str, amounts: &[(&str, u64)]) -> u64 {
-        let pool = self.admit(fence, path, amounts).unwrap();
+        let set = self.admit(fence, path, amounts).unwrap();
         assert_eq!(self.end(fence), None);
-        pool
+        set
     }
 
     fn released(&mut self) -> Vec<u64> {
         self.residents
             .take_released()
             .iter()
-            .map(|files| files.pool)
+            .map(|files| files.process_set)
             .collect()
     }
 }
@@ -81,7 +81,7 @@ fn a_waiting_trial_gets_the_process_that_is_free_first() {
 }
 
 #[test]
-fn only_idle_pools_that_are_in_the_way_make_room() {
+fn only_idle_sets_that_are_in_the_way_make_room() {
     let mut worker = Worker::new();
     worker.run(1, "memory", &[(MEMORY, 8)]);
     let oldest = worker.run(2, "oldest", &[(GPUS, 1)]);
@@ -96,7 +96,7 @@ fn only_idle_pools_that_are_in_the_way_make_room() {
 }
 
 #[test]
-fn a_busy_pool_is_released_after_its_trial() {
+fn a_busy_set_is_released_after_its_trial() {
     let mut worker = Worker::new();
     let [idle, busy] = [1, 2].map(|fence| worker.admit(fence, "f", &[(GPUS, 1)]).unwrap());
     worker.end(1);
@@ -111,8 +111,8 @@ fn a_busy_pool_is_released_after_its_trial() {
 fn idle_groups_are_limited() {
     let mut worker = Worker::new();
     let fences = 0..=IDLE_RESIDENT_GROUPS_MAX as u64;
-    let pools: Vec<u64> = fences
+    let sets: Vec<u64> = fences
         .map(|fence| worker.run(fence, &format!("f{fence}"), &[]))
         .collect();
-    assert_eq!(worker.released(), pools[..1]);
+    assert_eq!(worker.released(), sets[..1]);
 }

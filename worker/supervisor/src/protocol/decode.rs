@@ -20,7 +20,9 @@ impl<'a> Request<'a> {
             kind::FORK => read_fork(&mut fields),
             kind::RESIDENT => read_resident(&mut fields),
             kind::AWAIT_RELEASED => fields.u64().map(|fence| Request::AwaitReleased { fence }),
-            kind::RELEASE_POOL => fields.u64().map(|pool| Request::ReleasePool { pool }),
+            kind::RELEASE_PROCESS_SET => fields
+                .u64()
+                .map(|process_set| Request::ReleaseProcessSet { process_set }),
             kind::SPAWN => read_spawn(&mut fields).map(Request::Spawn),
             kind::STOP => read_stop(&mut fields),
             kind::KILL => fields.u64().map(|fence| Request::Kill { fence }),
@@ -47,7 +49,9 @@ impl<'a> Event<'a> {
             kind::DEQUEUED => fields.u64().map(|fence| Event::Dequeued { fence }),
             kind::REJECTED => read_rejected(&mut fields),
             kind::TASK_LIST => read_task_list(&mut fields).map(Event::TaskList),
-            kind::POOL_RELEASED => fields.u64().map(|pool| Event::PoolReleased { pool }),
+            kind::PROCESS_SET_RELEASED => fields
+                .u64()
+                .map(|process_set| Event::ProcessSetReleased { process_set }),
             kind::FORK_UNAVAILABLE => std::str::from_utf8(fields.rest())
                 .ok()
                 .map(|reason| Event::ForkUnavailable { reason }),
@@ -133,7 +137,7 @@ fn read_fork<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
 fn read_resident<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
     Some(Request::Resident {
         fence: fields.u64()?,
-        pool: fields.u64()?,
+        process_set: fields.u64()?,
     })
 }
 

@@ -80,18 +80,20 @@ impl RequestBatch {
                     put_strings(out, argv);
                 });
             }
-            Request::Resident { fence, pool } => put_frame(&mut self.0, kind::RESIDENT, |out| {
-                out.extend(fence.to_le_bytes());
-                out.extend(pool.to_le_bytes());
-            }),
+            Request::Resident { fence, process_set } => {
+                put_frame(&mut self.0, kind::RESIDENT, |out| {
+                    out.extend(fence.to_le_bytes());
+                    out.extend(process_set.to_le_bytes());
+                })
+            }
             Request::AwaitReleased { fence } => {
                 put_frame(&mut self.0, kind::AWAIT_RELEASED, |out| {
                     out.extend(fence.to_le_bytes())
                 });
             }
-            Request::ReleasePool { pool } => {
-                put_frame(&mut self.0, kind::RELEASE_POOL, |out| {
-                    out.extend(pool.to_le_bytes())
+            Request::ReleaseProcessSet { process_set } => {
+                put_frame(&mut self.0, kind::RELEASE_PROCESS_SET, |out| {
+                    out.extend(process_set.to_le_bytes())
                 });
             }
             Request::Spawn(spawn) => {
@@ -198,9 +200,9 @@ impl EventBatch {
             Event::TaskList(tasks) => put_frame(&mut self.0, kind::TASK_LIST, |out| {
                 put_task_list(out, tasks)
             }),
-            Event::PoolReleased { pool } => {
-                put_frame(&mut self.0, kind::POOL_RELEASED, |out| {
-                    out.extend(pool.to_le_bytes())
+            Event::ProcessSetReleased { process_set } => {
+                put_frame(&mut self.0, kind::PROCESS_SET_RELEASED, |out| {
+                    out.extend(process_set.to_le_bytes())
                 });
             }
             Event::ForkUnavailable { reason } => {

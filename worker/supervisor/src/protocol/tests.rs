@@ -92,10 +92,10 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
         Request::Recall { fence: 8 },
         Request::Resident {
             fence: 7,
-            pool: u64::MAX,
+            process_set: u64::MAX,
         },
         Request::AwaitReleased { fence: 7 },
-        Request::ReleasePool { pool: 1 },
+        Request::ReleaseProcessSet { process_set: 1 },
         Request::RemoveEnvironment { id: 3 },
         Request::List,
         Request::Shutdown { grace_us: 5 },
@@ -153,7 +153,9 @@ fn events() -> Vec<Event<'static>> {
         Event::ForkUnavailable {
             reason: "a thread runs",
         },
-        Event::PoolReleased { pool: u64::MAX },
+        Event::ProcessSetReleased {
+            process_set: u64::MAX,
+        },
         Event::Rejected {
             fence: 9,
             started: true,
