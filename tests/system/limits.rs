@@ -1,5 +1,5 @@
 //! The limits of steps on a cluster, with the cgroups of this machine and with the watchdog.
-//! `tests/cgroup_v2` runs a worker under systemd, on a kernel with cgroups of version 2.
+//! `tests/deploy/cgroup_v2` runs a worker under systemd, on a kernel with cgroups of version 2.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;

@@ -292,7 +292,7 @@ fn a_step_that_kills_its_supervisor_disturbs_no_other_namespace() {
     teams.finish("ml/r");
 }
 
-/// `tests/cgroup_v2` checks the same with version 2.
+/// `tests/deploy/cgroup_v2` checks the same with version 2.
 #[test]
 fn the_cpu_weight_of_a_namespace_follows_its_requests_and_cannot_be_evaded() {
     const HIERARCHY: &str = "/sys/fs/cgroup/cpu";
