@@ -68,7 +68,10 @@ fn broken_citations_are_found() {
 /// A guarantee is a section `## C1. …` that names its tests after `Tested by`.
 #[test]
 fn every_guarantee_cites_a_test() {
-    for (page, letter, count) in [("docs/contract.md", 'C', 23), ("docs/leases.md", 'L', 24)] {
+    for (page, letter, count) in [
+        ("docs/concepts/guarantees.md", 'C', 23),
+        ("docs/concepts/leases.md", 'L', 24),
+    ] {
         assert_none((1..=count).filter_map(|number| {
             let heading = format!("{letter}{number}. ");
             let mut sections = repository::text(page).split("\n## ");
