@@ -84,13 +84,3 @@ fn every_guarantee_cites_a_test() {
         }));
     }
 }
-
-#[test]
-fn decisions_are_numbered_and_dated() {
-    let decisions = (1..).zip(repository::files("docs/decisions/"));
-    assert_none(decisions.filter_map(|(number, (path, text))| {
-        let prefix = format!("docs/decisions/{number:04}-");
-        let is_valid = path.starts_with(&prefix) && text.contains("\nDate: 20");
-        (!is_valid).then(|| format!("{path}: expected {prefix}TITLE.md with `Date: YYYY-MM-DD`"))
-    }));
-}

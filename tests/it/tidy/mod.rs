@@ -2,6 +2,7 @@
 
 mod alerts;
 mod cores;
+mod decisions;
 mod dependencies;
 mod docs;
 mod formats;
