@@ -16,7 +16,7 @@ use crate::support::python::interpreter;
 pub fn require(is_available: bool, requirement: &str) {
     assert!(
         is_available,
-        "this test needs {requirement} (see \"System tests\" in CONTRIBUTING.md)"
+        "this test needs {requirement} (see \"System tests\" in tests/README.md)"
     );
 }
 
