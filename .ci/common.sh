@@ -65,17 +65,23 @@ install_compilers() {
   fi
 }
 
-install_linters() {
+install_rust_components() {
   local component
   for component in fmt:rustfmt clippy:clippy; do
     cargo "${component%:*}" --version >/dev/null 2>&1 || rustup component add "${component#*:}"
   done
+}
+
+install_linters() {
   if has buf && has typos && has cargo-deny; then return; fi
   has micromamba || fail 'install buf, typos and cargo-deny, or micromamba to fetch them'
   micromamba create --yes --quiet --prefix "$scratch/linters" --channel conda-forge \
     buf=1.66.0 typos=1.47.0 cargo-deny=0.19.0
   PATH=$PATH:$scratch/linters/bin
 }
+
+# Debian ships the venv module separately.
+install_venv() { python3 -c 'import ensurepip' 2>/dev/null || apt_install ensurepip:python3-venv; }
 
 install_s3_server() {
   if [ -n "${DAGMAR_S3:-}" ] || has gofakes3; then return; fi
@@ -103,8 +109,7 @@ install_apptainer() {
 install_basic_test_tools() {
   apt_install git:git strace:strace ip:iproute2 curl:curl sqlite3:sqlite3 chromium:chromium \
     npm:npm make:make dockerd:docker.io
-  # Debian ships the venv module separately.
-  python3 -c 'import ensurepip' 2>/dev/null || apt_install ensurepip:python3-venv
+  install_venv
   install_s3_server
   install_uv
 }
@@ -129,6 +134,16 @@ install_system_test_tools() {
     go -C tests/system/argo/validate build -o "$scratch/argo-validate" .
     export DAGMAR_ARGO_VALIDATE=$scratch/argo-validate
   fi
+}
+
+# system_tests FILTER… leaves out the tests that DAGMAR_SKIP names, and says so.
+system_tests() {
+  local name skipped=()
+  for name in ${DAGMAR_SKIP:-}; do
+    printf -- '-- SKIPPED: %s\n' "$name"
+    skipped+=(--skip "$name")
+  done
+  without_git_identity cargo test --locked --workspace --test system -- "$@" "${skipped[@]}"
 }
 
 # `--workspace` selects the same features as every other build, so dependencies are reused.

@@ -10,23 +10,42 @@ permissions:
 
 jobs:
   suite:
+    name: ${{ matrix.run }}
     strategy:
       fail-fast: false
       matrix:
-        suite: [system, web, simulation, models, kills, outages, failover, every-bit, fuzz, mutants, deploy, aarch64]
+        include:
+          - {run: system, minutes: 120}
+          - {run: web, minutes: 60}
+          - {run: simulation, minutes: 120}
+          - {run: models, minutes: 60}
+          - {run: cache, minutes: 60}
+          - {run: kills, minutes: 45}
+          - {run: outages, minutes: 60}
+          - {run: failover, minutes: 60}
+          - {run: cgroup-v2, minutes: 90}
+          - {run: linearizability, minutes: 60}
+          - {run: every-bit, minutes: 60}
+          - {run: fuzz, minutes: 90}
+          - {run: mutants, minutes: 120}
+          - {run: bench, minutes: 60}
+          - {run: python, minutes: 120}
+          - {run: deploy, minutes: 180}
+          - {run: aarch64, minutes: 120}
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: ${{ matrix.minutes }}
     container:
       image: rust:1-bookworm
-      options: --privileged --init --volume /tmp
+      options: --privileged --init --cgroupns host --volume /tmp
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
-      - run: .ci/extended ${{ matrix.suite }}
+      - run: .ci/extended ${{ matrix.run }}
 
   # Not in .ci/run: a new advisory should not fail an unrelated change.
   advisories:
     runs-on: ubuntu-latest
+    timeout-minutes: 15
     steps:
       - uses: actions/checkout@v4
       - uses: EmbarkStudios/cargo-deny-action@v2

@@ -8,6 +8,7 @@ mod docs;
 mod formats;
 mod mutants;
 mod paths;
+mod workflows;
 
 /// Fails with all violations at once.
 #[track_caller]
