@@ -43,3 +43,11 @@ def test_the_tests_in_the_guide_pass(project: Project) -> None:
 def test_package_has_the_version_of_the_binary(project: Project) -> None:
     version = project.dagmar("version").stdout.split()[1]
     assert f'\nversion = "{version}"\n' in (SDK / "pyproject.toml").read_text("utf-8")
+
+
+@pytest.mark.parametrize("key", ["name", "license", "requires-python", "dependencies"])
+def test_package_with_the_binary_has_the_same_metadata(key: str) -> None:
+    pattern = re.compile(rf"^{key} = .*", re.MULTILINE)
+    [alone] = pattern.findall((SDK / "pyproject.toml").read_text("utf-8"))
+    [with_binary] = pattern.findall((REPOSITORY / "pyproject.toml").read_text("utf-8"))
+    assert with_binary == alone

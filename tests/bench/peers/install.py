@@ -37,13 +37,13 @@ def install_packages(engine: Engine) -> None:
 
 
 def install_dagmar(binary: Path) -> str:
-    """Installs a wheel of the binary and this checkout's Python SDK, and returns its version."""
-    with tempfile.TemporaryDirectory() as directory:
-        build = REPOSITORY / "deploy/packages/wheel.py"
-        subprocess.run([sys.executable, build, binary.absolute(), directory], check=True)
-        (wheel,) = Path(directory).iterdir()
-        pip_install(PEERS_HOME / "dagmar", "--force-reinstall", str(wheel))
-    return wheel.name.split("-")[1]
+    """Installs the binary and this checkout's Python SDK, and returns the binary's version."""
+    venv = PEERS_HOME / "dagmar"
+    pip_install(venv, "--force-reinstall", str(REPOSITORY / "sdk/python"))
+    installed = venv / "bin/dagmar"
+    installed.unlink(missing_ok=True)
+    shutil.copy(binary, installed)
+    return subprocess.check_output([installed, "version"], text=True).split()[1]
 
 
 def pip_install(venv: Path, *arguments: str) -> None:
