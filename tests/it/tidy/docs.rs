@@ -68,7 +68,10 @@ fn broken_citations_are_found() {
 /// A guarantee is a section `## C1. …` that names its tests after `Tested by`.
 #[test]
 fn every_guarantee_cites_a_test() {
-    for (page, letter, count) in [("docs/contract.md", 'C', 23), ("docs/leases.md", 'L', 24)] {
+    for (page, letter, count) in [
+        ("docs/concepts/guarantees.md", 'C', 23),
+        ("docs/concepts/leases.md", 'L', 24),
+    ] {
         assert_none((1..=count).filter_map(|number| {
             let heading = format!("{letter}{number}. ");
             let mut sections = repository::text(page).split("\n## ");
@@ -80,14 +83,4 @@ fn every_guarantee_cites_a_test() {
             (!cites_test).then(|| format!("{page}: {letter}{number} is missing or cites no test"))
         }));
     }
-}
-
-#[test]
-fn decisions_are_numbered_and_dated() {
-    let decisions = (1..).zip(repository::files("docs/decisions/"));
-    assert_none(decisions.filter_map(|(number, (path, text))| {
-        let prefix = format!("docs/decisions/{number:04}-");
-        let is_valid = path.starts_with(&prefix) && text.contains("\nDate: 20");
-        (!is_valid).then(|| format!("{path}: expected {prefix}TITLE.md with `Date: YYYY-MM-DD`"))
-    }));
 }

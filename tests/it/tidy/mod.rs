@@ -2,11 +2,13 @@
 
 mod alerts;
 mod cores;
+mod decisions;
 mod dependencies;
 mod docs;
 mod formats;
 mod mutants;
 mod paths;
+mod workflows;
 
 /// Fails with all violations at once.
 #[track_caller]
