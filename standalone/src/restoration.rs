@@ -13,8 +13,7 @@ use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::retry::RetryPlan;
 use dagmar_runs::RunHistory;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::retry::written_files::{FileWrite, WriteOrigin, WrittenFiles};
-use dagmar_runs::steps::for_each_step;
+use dagmar_runs::recorded_run::{FileWrite, RecordedRun, WriteIndex, WriteOrigin};
 use dagmar_storage::BlobStore;
 use dagmar_storage::credential_files::is_credential;
 use dagmar_storage::trace::{
@@ -57,12 +56,12 @@ impl KeptFiles {
     pub fn plan(
         project: &Project,
         hashes: &FileHashes,
-        archive: &Archive,
-        written: &WrittenFiles,
+        recorded: &RecordedRun<'_>,
         plan: &RetryPlan,
         unknown: UnknownFile,
     ) -> Result<KeptFiles, Error> {
-        let run = &archive.manifest.record.run_id;
+        let run = &recorded.record.run_id;
+        let written = recorded.writes()?;
         let writes =
             written.last_writes(|write| write.has_succeeded && !plan.discards(&write.step));
         if writes.is_empty() {
@@ -77,7 +76,7 @@ impl KeptFiles {
         let mut kept = KeptFiles::default();
         let mut traced = Vec::new();
         let mut stored = Vec::new();
-        let mut overwriting = Overwriting::new(project, archive, written, plan, unknown, &store);
+        let mut overwriting = Overwriting::new(project, recorded, written, plan, unknown, &store);
         for (path, write) in writes {
             if !is_restored(path, write) {
                 continue;
@@ -185,7 +184,7 @@ fn is_restored(path: &TracedPath, write: &FileWrite) -> bool {
 /// Decides what happens to a path that is not as a kept step left it.
 struct Overwriting<'a> {
     project: &'a Project,
-    archive: &'a Archive,
+    recorded: &'a RecordedRun<'a>,
     plan: &'a RetryPlan,
     unknown: UnknownFile,
     store: &'a BlobStore,
@@ -209,15 +208,15 @@ enum Writer {
 impl<'a> Overwriting<'a> {
     fn new(
         project: &'a Project,
-        archive: &'a Archive,
-        written: &WrittenFiles,
+        recorded: &'a RecordedRun<'a>,
+        written: &WriteIndex,
         plan: &'a RetryPlan,
         unknown: UnknownFile,
         store: &'a BlobStore,
     ) -> Self {
         Overwriting {
             project,
-            archive,
+            recorded,
             plan,
             unknown,
             store,
@@ -244,7 +243,7 @@ impl<'a> Overwriting<'a> {
             Ok(metadata) if *current != FileState::Directory => metadata,
             _ => return Ok(write.is_restorable()),
         };
-        let run = &self.archive.manifest.record.run_id;
+        let run = &self.recorded.record.run_id;
         if write.is_restorable() && self.is_stored_output(current)? {
             return Ok(true);
         }
@@ -298,9 +297,12 @@ impl<'a> Overwriting<'a> {
             };
             // A damaged run must not prevent the retry of another.
             for archive in Archive::all_generations(&history, &run).unwrap_or_default() {
-                let written = WrittenFiles::of(&archive, self.store).unwrap_or_default();
-                self.outputs
-                    .extend(written.all().filter_map(|write| write.state.hash()));
+                if let Ok(other) = RecordedRun::open(self.store, &archive)
+                    && let Ok(written) = other.writes()
+                {
+                    self.outputs
+                        .extend(written.all().filter_map(|write| write.state.hash()));
+                }
             }
         }
         Ok(true)
@@ -311,7 +313,7 @@ impl<'a> Overwriting<'a> {
             return Ok(*known);
         }
         let mut writer = Writer::None;
-        for_each_step(self.archive.entries(), |step| {
+        self.recorded.for_each_step(|step| {
             let was_running = step.attempts.iter().any(|attempt| {
                 let start = attempt.started_at.0.saturating_sub(FILE_TIME_SLACK_MICROS);
                 let end = attempt

@@ -11,10 +11,9 @@ use dagmar_common::record::Submission;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::RetryPlan;
-use dagmar_runs::archive::Archive;
 use dagmar_runs::dry_run::CacheForecast;
 use dagmar_runs::images::ImagesByName;
-use dagmar_runs::retry::written_files::WrittenFiles;
+use dagmar_runs::recorded_run::RecordedRun;
 use dagmar_runs::{SecretLookups, WorkingTree};
 use dagmar_storage::ResultCache;
 use dagmar_storage::trace::{FileHashes, KeyPart, Salt, StepKey};
@@ -85,26 +84,24 @@ impl WorkingTree for StandaloneBackend {
 
     fn check_restore(
         &self,
-        archive: &Archive,
+        recorded: &RecordedRun<'_>,
         submission: &Submission,
         plan: &RetryPlan,
-        written: &WrittenFiles,
     ) -> Result<(), Error> {
-        if submission.run == archive.manifest.record.run_id {
+        if submission.run == recorded.record.run_id {
             sent_marker::check_not_sent(&self.project, &submission.run)?;
         }
-        self.kept_files(archive, submission, plan, written, UnknownFile::Refuse)
+        self.kept_files(recorded, submission, plan, UnknownFile::Refuse)
             .map(drop)
     }
 
     fn restore(
         &self,
-        archive: &Archive,
+        recorded: &RecordedRun<'_>,
         submission: &mut Submission,
         plan: &RetryPlan,
-        written: &WrittenFiles,
     ) -> Result<(), Error> {
-        let files = self.kept_files(archive, submission, plan, written, UnknownFile::Refuse)?;
+        let files = self.kept_files(recorded, submission, plan, UnknownFile::Refuse)?;
         let run = &submission.run;
         let paths = files.locked_paths(self.project.root());
         if paths.is_empty() {
@@ -121,7 +118,7 @@ impl WorkingTree for StandaloneBackend {
         })?;
 
         // The files may have changed during the wait.
-        let files = self.kept_files(archive, submission, plan, written, UnknownFile::Save)?;
+        let files = self.kept_files(recorded, submission, plan, UnknownFile::Save)?;
         files.restore(&self.project, &self.notices)?;
         if submission.context.in_place_snapshot.is_none() {
             return Ok(());
@@ -141,23 +138,15 @@ impl WorkingTree for StandaloneBackend {
 impl StandaloneBackend {
     fn kept_files(
         &self,
-        archive: &Archive,
+        recorded: &RecordedRun<'_>,
         submission: &Submission,
         plan: &RetryPlan,
-        written: &WrittenFiles,
         unknown: UnknownFile,
     ) -> Result<KeptFiles, Error> {
         // Steps that run in a copy of the project fetch their own artifacts.
         if submission.context.code_snapshot.is_some() {
             return Ok(KeptFiles::default());
         }
-        KeptFiles::plan(
-            &self.project,
-            &self.file_hashes(),
-            archive,
-            written,
-            plan,
-            unknown,
-        )
+        KeptFiles::plan(&self.project, &self.file_hashes(), recorded, plan, unknown)
     }
 }

@@ -7,7 +7,7 @@ use super::artifacts::{self, ArtifactLister, PathDifference, artifacts_in};
 use super::pipeline_description::{
     self, KIND_KEY, OBSERVATION_KEYS, ORDER_KEY, POLICY_KEYS, StepAttributes,
 };
-use super::{CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunRecord, display};
+use super::{NodeRecord, display};
 use crate::artifact::{Artifact, PathPattern};
 use crate::code_identity;
 use crate::data::{self, DataRef, display_path};
@@ -24,16 +24,6 @@ const FILE_PREFIX: &str = "file ";
 
 /// How many differing files of a step's directories are named. The others are counted.
 const NAMED_FILES_MAX: usize = 20;
-
-/// The data of one run that a comparison needs.
-#[derive(Clone, Debug)]
-pub struct ComparedRun {
-    pub record: RunRecord,
-    pub graph: Graph,
-    pub code: Vec<CodeIdentity>,
-    /// Steps by path.
-    pub steps: BTreeMap<Arc<str>, NodeRecord>,
-}
 
 /// An attribute with its text in both runs; None where a run does not have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,31 +49,6 @@ pub enum OutputComparison {
     Different([Option<String>; 2]),
     /// The pipeline declares that it varies.
     Varies,
-}
-
-impl ComparedRun {
-    pub fn new(record: RunRecord, graph: Graph, code: Vec<CodeIdentity>) -> ComparedRun {
-        ComparedRun {
-            record,
-            graph,
-            code,
-            steps: BTreeMap::new(),
-        }
-    }
-
-    pub fn push(&mut self, entry: RunLogEntry) {
-        match entry {
-            RunLogEntry::Node(node) => {
-                self.steps.insert(node.path.clone(), node);
-            }
-            RunLogEntry::Frame(_) => {}
-            RunLogEntry::Repeated(repeated) => {
-                let nodes = repeated.unfold().flat_map(|(_, nodes)| nodes);
-                self.steps
-                    .extend(nodes.map(|node| (node.path.clone(), node)));
-            }
-        }
-    }
 }
 
 impl DefinitionChange {
@@ -112,15 +77,11 @@ impl DefinitionChange {
 
 /// The results of a step that differ, apart from those that are declared to vary.
 pub fn result_differences(
-    sides: [&ComparedRun; 2],
+    graphs: [&Graph; 2],
     (path, pair): StepPair<'_>,
     lister: &dyn ArtifactLister,
 ) -> Result<Vec<Difference>, Error> {
-    let varies = || {
-        sides
-            .map(|side| varying_outputs(&side.graph, path))
-            .concat()
-    };
+    let varies = || graphs.map(|graph| varying_outputs(graph, path)).concat();
     let outputs = compare_step(pair, &varies, lister)?.into_iter();
     let differences = outputs.filter_map(|(name, output)| match output {
         OutputComparison::Different(values) => Some(Difference { name, values }),
@@ -204,19 +165,19 @@ pub fn image_of(step: &NodeRecord) -> Option<String> {
 /// The outputs of one step by name.
 pub type Outputs = Vec<(String, OutputComparison)>;
 
-/// All outputs of all steps, in causal order.
+/// All outputs of these steps. `graph` says which of them vary.
 pub fn compare_outputs(
-    left: &ComparedRun,
-    right: &ComparedRun,
+    graph: &Graph,
+    pairs: Vec<StepPair<'_>>,
     lister: &dyn ArtifactLister,
 ) -> Result<Vec<(Arc<str>, Outputs)>, Error> {
     let step = |(path, pair): StepPair<'_>| {
         Ok((
             path.clone(),
-            compare_step(pair, &|| varying_outputs(&left.graph, path), lister)?,
+            compare_step(pair, &|| varying_outputs(graph, path), lister)?,
         ))
     };
-    pair_steps(left, right).into_iter().map(step).collect()
+    pairs.into_iter().map(step).collect()
 }
 
 /// A directory is one output if it is the same, or if its listing is unavailable. Otherwise the
@@ -325,38 +286,6 @@ pub fn varying_outputs(graph: &Graph, path: &str) -> Vec<PathPattern> {
 /// A step by its path, in both runs.
 pub type StepPair<'s> = (&'s Arc<str>, [Option<&'s NodeRecord>; 2]);
 
-/// The steps of two runs in causal order: each after those that can have affected it.
-pub fn pair_steps<'s>(left: &'s ComparedRun, right: &'s ComparedRun) -> Vec<StepPair<'s>> {
-    let paths: BTreeSet<&Arc<str>> = left.steps.keys().chain(right.steps.keys()).collect();
-    let pairs = paths
-        .into_iter()
-        .map(|path| (path, [left, right].map(|side| side.steps.get(path))));
-    let mut pairs: Vec<_> = pairs.collect();
-    pairs.sort_by_cached_key(|(path, pair)| {
-        // The failure of any other step can cancel a step.
-        let is_cancelled = pair
-            .iter()
-            .flatten()
-            .any(|node| node.status == NodeStatus::Cancelled);
-
-        // A removed step can share its position with its successor, and then comes first.
-        let graph = if pair[1].is_some() {
-            &right.graph
-        } else {
-            &left.graph
-        };
-
-        let ended = pair.iter().flatten().find_map(|node| node.end_index);
-        (
-            is_cancelled,
-            graph.causal_position(path),
-            pair[1].is_some(),
-            ended,
-        )
-    });
-    pairs
-}
-
 type Attributes = BTreeMap<String, String>;
 
 /// A value as JSON, in which data is described by its content.
@@ -439,40 +368,17 @@ mod tests {
     use crate::artifact::ArtifactTree;
     use crate::data::TreeRef;
     use crate::graph::Section;
-    use crate::ids::{Digest, LogIndex};
+    use crate::ids::Digest;
     use crate::record::fixture;
 
-    fn differences(left: &ComparedRun, right: &ComparedRun) -> Vec<String> {
-        let describe = |pair: StepPair<'_>| {
-            let found = result_differences([left, right], pair, &artifacts::NoListings).unwrap();
-            Vec::from_iter(
-                found
-                    .iter()
-                    .map(|difference| format!("{}: {}", pair.0, difference.name)),
-            )
-        };
-        pair_steps(left, right)
-            .into_iter()
-            .flat_map(describe)
-            .collect()
-    }
-
-    fn compared_run(steps: &[(&str, u64, &str)]) -> ComparedRun {
+    fn differences(left: &NodeRecord, right: &NodeRecord) -> Vec<String> {
         let graph = Graph {
             sections: vec![Section::default()],
             ..Graph::default()
         };
-        let mut side = ComparedRun::new(fixture::record(), graph, Vec::new());
-        for (path, ended, output) in steps {
-            let mut node = NodeRecord {
-                status: NodeStatus::Succeeded,
-                ..fixture::plain_node(path)
-            };
-            node.end_index = Some(LogIndex(*ended));
-            node.outputs = vec![("rows".into(), Value::text(output))];
-            side.push(RunLogEntry::Node(node));
-        }
-        side
+        let pair = (&left.path, [Some(left), Some(right)]);
+        let found = result_differences([&graph; 2], pair, &artifacts::NoListings).unwrap();
+        Vec::from_iter(found.into_iter().map(|difference| difference.name))
     }
 
     #[test]
@@ -486,7 +392,7 @@ mod tests {
                 files: 2,
                 size: 3,
             };
-            let mut side = compared_run(&[("load", 1, "")]);
+            let mut side = fixture::plain_node("load");
             let output = ArtifactTree {
                 base: "out".into(),
                 tree,
@@ -498,39 +404,28 @@ mod tests {
                 tree,
             }
             .to_value();
-            side.steps.get_mut("load").unwrap().outputs =
-                vec![("data".into(), data), (output.key, output.value)];
+            side.outputs = vec![("data".into(), data), (output.key, output.value)];
             side
         };
 
         assert!(differences(&side(1, 7), &side(2, 7)).is_empty());
         assert_eq!(
             differences(&side(1, 7), &side(2, 8)),
-            ["load: file out/", "load: output data"]
-        );
-    }
-
-    #[test]
-    fn a_cancelled_step_is_not_the_first_difference() {
-        let left = compared_run(&[("z", 3, "1"), ("load", 4, "120"), ("a", 9, "5")]);
-        let mut right = compared_run(&[("z", 3, "1"), ("load", 5, "118"), ("a", 8, "6")]);
-        right.steps.get_mut("z").unwrap().status = NodeStatus::Cancelled;
-        assert_eq!(
-            differences(&left, &right),
-            ["load: output rows", "a: output rows", "z: state"]
+            ["file out/", "output data"]
         );
     }
 
     #[test]
     fn traces_cache_statuses_and_code_identities_are_not_results() {
-        let left = compared_run(&[("load", 1, "")]);
+        let mut left = fixture::plain_node("load");
+        left.outputs = vec![("rows".into(), Value::text(""))];
         let mut right = left.clone();
         let kinds = [
             OutputKind::Trace,
             OutputKind::CacheStatus,
             OutputKind::CodeIdentity,
         ];
-        let outputs = &mut right.steps.get_mut("load").unwrap().outputs;
+        let outputs = &mut right.outputs;
         outputs.extend(kinds.map(|kind| (kind.key(""), Value::text("x"))));
         assert!(differences(&left, &right).is_empty());
     }

@@ -27,6 +27,7 @@ pub mod metrics;
 pub mod overview;
 mod paging;
 mod recorded_inputs;
+pub mod recorded_run;
 pub mod remove;
 mod reproduce;
 mod resolve;

@@ -11,9 +11,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::artifacts::is_unavailable;
 use dagmar_common::record::{CodeIdentity, NodeRecord, RunRecord};
 use dagmar_common::value::Value;
-use dagmar_storage::BlobSource;
 use dagmar_storage::credential_files::has_credential_name;
-use dagmar_storage::trace::Trace;
 
 const PACKAGE_DIRS: [&str; 2] = ["site-packages", "dist-packages"];
 const SYSTEM_DIRS: [&str; 8] = [
@@ -158,17 +156,6 @@ pub(crate) fn if_available<T>(result: Result<T, Error>) -> Result<Option<T>, Err
     }
 }
 
-/// The trace of a step, if the tracer has observed all of it.
-pub(crate) fn complete_trace(
-    blobs: &dyn BlobSource,
-    step: &NodeRecord,
-) -> Result<Option<Trace>, Error> {
-    let Some(blob) = Trace::named_in(&step.outputs) else {
-        return Ok(None);
-    };
-    Ok(if_available(Trace::load(blobs, blob))?.filter(Trace::is_complete))
-}
-
 /// The project as a step saw it; without a step, as the last generation did.
 pub(crate) fn snapshot(record: &RunRecord, step: Option<&NodeRecord>) -> Option<Digest> {
     let context = &record.context;
@@ -247,17 +234,6 @@ pub(crate) fn initial_value<'r>(record: &'r RunRecord, name: &str) -> Option<&'r
         .iter()
         .find(|(key, _)| **key == *name)
         .map(|(_, value)| value)
-}
-
-/// The directory of a step, relative to the project.
-pub(crate) fn working_dir(graph: &Graph, step: &str) -> PathBuf {
-    let dir = graph
-        .task_at(step)
-        .and_then(|task| task.environment.working_dir.as_deref());
-    Path::new(dir.unwrap_or_default())
-        .iter()
-        .filter(|name| *name != ".")
-        .collect()
 }
 
 #[cfg(test)]

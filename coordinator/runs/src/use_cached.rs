@@ -6,7 +6,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
 use dagmar_coordinator_core::retry::RetryPlanner;
 
-use crate::archive::Archive;
+use crate::recorded_run::RecordedRun;
 use crate::retry::changes::{self, InvalidationScope};
 use crate::retry::not_ended_error;
 use crate::retry::plan::{self, Listing, ReusePlan};
@@ -19,14 +19,9 @@ pub(crate) fn submit(
     mode: StartMode,
 ) -> Result<StartedRun, Error> {
     submission.context.original_run_id = Some(source.to_string());
-    let (archive, plan) = plan(backend, &submission, source, SecretLookups::Allowed)?;
+    let (recorded, plan) = plan(backend, &submission, source, SecretLookups::Allowed)?;
     if let Some(tree) = backend.working_tree() {
-        tree.restore(
-            &archive,
-            &mut submission,
-            &plan.steps,
-            &plan.findings.written,
-        )?;
+        tree.restore(&recorded, &mut submission, &plan.steps)?;
     }
 
     let import = ImportedSteps {
@@ -46,23 +41,23 @@ pub(crate) fn submit(
     })
 }
 
-pub(crate) fn plan(
-    backend: &impl RunBackend,
+pub(crate) fn plan<'a>(
+    backend: &'a impl RunBackend,
     submission: &Submission,
     source: &RunId,
     secrets: SecretLookups,
-) -> Result<(Archive, ReusePlan), Error> {
+) -> Result<(RecordedRun<'a>, ReusePlan), Error> {
     let archive = backend
         .archive_if_ended(source)?
         .ok_or_else(|| not_ended_error(source))?;
     crate::check_not_reproduction(&archive.manifest.record)?;
-    let recorded = archive.run_log()?.decode_graph()?;
+    let recorded = RecordedRun::open(backend, &archive)?;
     let graph = submission.decode_graph()?;
     let (changes, findings) = changes::find(
         backend,
-        &archive,
+        &recorded,
         submission,
-        [&recorded, &graph],
+        &graph,
         InvalidationScope::NewRun,
         secrets,
     )?;
@@ -70,5 +65,5 @@ pub(crate) fn plan(
         &archive,
         RetryPlanner::reusing(&graph, source.clone(), changes),
     )?;
-    Ok((archive, ReusePlan { steps, findings }))
+    Ok((recorded, ReusePlan { steps, findings }))
 }

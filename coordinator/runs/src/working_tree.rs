@@ -11,10 +11,9 @@ use dagmar_common::record::retry::RetrySelection;
 use dagmar_coordinator_core::retry::RetryPlan;
 use dagmar_storage::trace::{FileHashes, KeyPart, Salt, StepKey};
 
-use crate::archive::Archive;
 use crate::dry_run::CacheForecast;
 use crate::images::ImagesByName;
-use crate::retry::written_files::WrittenFiles;
+use crate::recorded_run::RecordedRun;
 
 /// Whether planning may look up secrets, which can execute commands and plugins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,24 +49,22 @@ pub trait WorkingTree: LocalWorker {
     /// The local images that the tasks' container names refer to.
     fn images(&self, graph: &Graph) -> ImagesByName;
 
-    /// Fails if `submission` must not start with the results of `archive`, as when
+    /// Fails if `submission` must not start with the results of `recorded`, as when
     /// [`Self::restore`] would overwrite a file that the user has edited.
     fn check_restore(
         &self,
-        archive: &Archive,
+        recorded: &RecordedRun<'_>,
         submission: &Submission,
         plan: &RetryPlan,
-        written: &WrittenFiles,
     ) -> Result<(), Error>;
 
     /// Puts the files of kept steps back where these steps wrote them. Changes nothing if
     /// [`Self::check_restore`] would fail for one of them. The submission gets a snapshot with them.
     fn restore(
         &self,
-        archive: &Archive,
+        recorded: &RecordedRun<'_>,
         submission: &mut Submission,
         plan: &RetryPlan,
-        written: &WrittenFiles,
     ) -> Result<(), Error>;
 
     /// Fails if failed steps of a live run would overwrite a file that the user has edited.

@@ -10,7 +10,7 @@ use dagmar_common::ids::SectionNo;
 use dagmar_common::parameter;
 use dagmar_common::record::Submission;
 use dagmar_common::record::display::format_span_short;
-use dagmar_runs::retry::written_files::state_of;
+use dagmar_runs::recorded_run::state_of;
 use dagmar_storage::BlobSource;
 use dagmar_storage::code_snapshot;
 use dagmar_storage::trace::FileState;

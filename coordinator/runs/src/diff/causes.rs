@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::artifact::PathPattern;
-use dagmar_common::data::{self, DataRef, FileContent, display_path};
+use dagmar_common::data::{self, DataRef, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::artifacts::artifacts_in;
 use dagmar_common::record::compare::{
-    ComparedRun, DefinitionChange, Difference, StepPair, compare_definitions, describe_value,
-    image_of, wildcard_path,
+    DefinitionChange, Difference, StepPair, compare_definitions, describe_value, image_of,
+    wildcard_path,
 };
 use dagmar_common::record::{NodeRecord, NodeStatus};
 use dagmar_common::step_path::format_step_path;
@@ -23,16 +23,16 @@ use dagmar_common::value::Value;
 use dagmar_proto::v1::{self, CauseKind, Relevance};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{Doubt, FileState, KeyPart, Trace, TracedPath};
-use dagmar_storage::tree::{Entry, EntryKind, Tree};
+use dagmar_storage::tree::{Entry, Tree};
 
 use super::reads::{self, FileChange, Reads, describe_state};
 use super::results::{Results, has_distinct_traces};
 use super::{ITEMS_MAX, text, to_message};
 use crate::environments;
 use crate::recorded_inputs::{
-    self, CredentialPaths, PathOwner, complete_trace, given_values, if_available, initial_value,
-    working_dir,
+    self, CredentialPaths, PathOwner, given_values, if_available, initial_value,
 };
+use crate::recorded_run::{RecordedRun, state_of};
 
 /// How many steps have their inputs compared.
 const EXAMINED_STEPS_MAX: usize = 100;
@@ -49,7 +49,7 @@ pub(super) struct Explanation {
 
 pub(super) fn explain(
     blobs: &dyn BlobSource,
-    sides: [&ComparedRun; 2],
+    sides: [&RecordedRun<'_>; 2],
     pairs: &[StepPair<'_>],
     results: &Results,
 ) -> Result<Explanation, Error> {
@@ -227,7 +227,7 @@ type Locations = [Vec<Digest>; 2];
 
 struct Search<'a> {
     blobs: &'a dyn BlobSource,
-    sides: [&'a ComparedRun; 2],
+    sides: [&'a RecordedRun<'a>; 2],
     pairs: &'a [StepPair<'a>],
     results: &'a Results,
     definitions: &'a [DefinitionChange],
@@ -278,7 +278,7 @@ impl<'a> Search<'a> {
             return self.step_that_did_not_run(index);
         };
 
-        match [self.load(steps[0])?, self.load(steps[1])?] {
+        match [self.load(0, steps[0])?, self.load(1, steps[1])?] {
             [Some(left), Some(right)] => {
                 let traces = [&left.0, &right.0];
                 let reads = [&left.1, &right.1];
@@ -307,8 +307,8 @@ impl<'a> Search<'a> {
         Some([left.filter(has_run)?, right.filter(has_run)?])
     }
 
-    fn load(&self, step: &NodeRecord) -> Result<Option<(Trace, Reads)>, Error> {
-        let Some(mut trace) = complete_trace(self.blobs, step)? else {
+    fn load(&self, side: usize, step: &NodeRecord) -> Result<Option<(Trace, Reads)>, Error> {
+        let Some(mut trace) = self.sides[side].complete_trace(step)? else {
             return Ok(None);
         };
         let Some(shared) = if_available(trace.load_shared_inputs(self.blobs))? else {
@@ -877,7 +877,7 @@ impl<'a> Search<'a> {
             .steps()
             .filter(|(_, task)| !task.catalog.put.is_empty())
         {
-            let dir = working_dir(graph, &path.replace(".*.", ".0."));
+            let dir = self.sides[0].directory_of(&path.replace(".*.", ".0."));
             let patterns = task
                 .catalog
                 .put
@@ -909,7 +909,7 @@ impl<'a> Search<'a> {
         path: &Path,
         entries: [Option<&Entry>; 2],
     ) -> Result<(), Error> {
-        let states = entries.map(|entry| Some(entry.map_or(FileState::Absent, state_of_entry)));
+        let states = entries.map(|entry| Some(entry.map_or(FileState::Absent, state_of)));
         let blobs = self.blobs;
         let read = |side: usize, _| match entries[side].and_then(Entry::content) {
             Some(content) => text::read(blobs, content),
@@ -1036,9 +1036,10 @@ impl<'a> Search<'a> {
     }
 
     fn add_written_files(&self, writer: usize, locations: &mut Locations) -> Result<(), Error> {
-        for (trees, step) in locations.iter_mut().zip(self.pairs[writer].1) {
+        for (side, trees) in locations.iter_mut().enumerate() {
+            let step = self.pairs[writer].1[side];
             let trace = step
-                .map(|step| complete_trace(self.blobs, step))
+                .map(|step| self.sides[side].complete_trace(step))
                 .transpose()?;
             trees.extend(trace.flatten().and_then(|trace| trace.written_files));
         }
@@ -1241,23 +1242,6 @@ fn file_kind(FileChange { path, states }: &FileChange) -> CauseKind {
     }
 }
 
-fn state_of_entry(entry: &Entry) -> FileState {
-    match &entry.kind {
-        EntryKind::File(FileContent {
-            hash,
-            size,
-            is_executable,
-            ..
-        }) => FileState::File {
-            hash: *hash,
-            size: *size,
-            is_executable: *is_executable,
-        },
-        EntryKind::Link(target) => FileState::Link(target.as_os_str().as_encoded_bytes().to_vec()),
-        EntryKind::EmptyDir => FileState::Directory,
-    }
-}
-
 /// The files and links that differ between two trees, sorted by path.
 pub(super) fn changed_entries([left, right]: [&Tree; 2]) -> Vec<(&Path, [Option<&Entry>; 2])> {
     let added = right
@@ -1268,7 +1252,7 @@ pub(super) fn changed_entries([left, right]: [&Tree; 2]) -> Vec<(&Path, [Option<
     let pairs = paths.map(|path| (path, [left.get(path), right.get(path)]));
     let state = |entry: Option<&Entry>| {
         entry
-            .map(state_of_entry)
+            .map(state_of)
             .filter(|state| *state != FileState::Directory)
     };
 

@@ -8,14 +8,14 @@ mod reads;
 mod results;
 mod text;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use dagmar_api::{RunAccess, RunLog, RunService};
-use dagmar_common::error::{Code, Error};
+use dagmar_api::{RunAccess, RunService};
+use dagmar_common::error::Error;
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::compare::{
-    ComparedRun, Difference, Outputs, compare_outputs, pair_steps,
-};
+use dagmar_common::record::NodeStatus;
+use dagmar_common::record::compare::{Difference, Outputs, StepPair, compare_outputs};
 use dagmar_common::step_path::format_step_path;
 use dagmar_proto::v1;
 use dagmar_storage::tree::StoreLister;
@@ -23,11 +23,9 @@ use dagmar_storage::{BlobStore, files};
 pub use project_files::project_files;
 
 use crate::blobs::ServiceBlobs;
-use crate::steps::for_each_step;
+use crate::recorded_run::RecordedRun;
 use crate::{RunBackend, Runs, images};
 
-/// The steps of both runs are held in memory.
-const RUN_STEPS_MAX: usize = 250_000;
 const DEFAULT_STEPS: usize = 100;
 /// The limit of each list in a response.
 const ITEMS_MAX: usize = 1_000;
@@ -37,15 +35,14 @@ pub(crate) fn diff(
     runs: &Runs<impl RunBackend>,
     request: &v1::DiffRunsRequest,
 ) -> Result<v1::DiffRunsResponse, Error> {
-    let load = |run: &str| load_side(runs.run_log(&check_run_id(run)?)?);
-    let left = load(&request.left_run_id)?;
-    let right = load(&request.right_run_id)?;
+    let left = load_unpinned(runs, &request.left_run_id)?;
+    let right = load_unpinned(runs, &request.right_run_id)?;
     let max_steps = match request.max_steps {
         0 => DEFAULT_STEPS,
         requested => ITEMS_MAX.min(requested as usize),
     };
     let sides = [&left, &right];
-    let pairs = pair_steps(&left, &right);
+    let pairs = pair_steps(sides)?;
     let results = results::compare(&runs.0, sides, &pairs, max_steps)?;
     let explanation = causes::explain(&runs.0, sides, &pairs, &results)?;
     let steps = results
@@ -70,38 +67,59 @@ pub(crate) fn diff(
 }
 
 /// Compares all outputs of two runs of a service, on the side of its client.
-pub fn outputs(
+pub(crate) fn outputs(
     service: &dyn RunService,
-    [left, right]: &[ComparedRun; 2],
+    sides: [&RecordedRun<'_>; 2],
 ) -> Result<Vec<(Arc<str>, Outputs)>, Error> {
     let temp = files::private_temp_dir()?;
     let listings = ServiceBlobs {
         service,
         cache: &BlobStore::open(temp.path())?,
     };
-    compare_outputs(left, right, &StoreLister::new(&listings))
+    let pairs = pair_steps(sides)?;
+    compare_outputs(&sides[0].graph, pairs, &StoreLister::new(&listings))
 }
 
-/// Loads a run as one side of a comparison.
-pub fn load_side(run_log: RunLog) -> Result<ComparedRun, Error> {
-    let graph = images::unpinned(run_log.decode_graph()?);
-    let code = run_log.record.context.code_identities.clone();
-    let mut side = ComparedRun::new(run_log.record, graph, code);
-    for_each_step(run_log.entries, |step| {
-        if side.steps.len() >= RUN_STEPS_MAX {
-            let run = &side.record.run_id;
-            return Err(
-                Error::new(Code::Usage, format!("{run} is too large to compare"))
-                    .with_detail(format!("the limit is {RUN_STEPS_MAX} steps"))
-                    .with_help(format!(
-                        "dagmar show {run} -o json    streams a run of any size"
-                    )),
-            );
-        }
-        side.steps.insert(step.path.clone(), step);
-        Ok(())
-    })?;
-    Ok(side)
+/// The pins of a reproduction are no change of its pipeline.
+fn load_unpinned<'a>(runs: &'a Runs<impl RunBackend>, run: &str) -> Result<RecordedRun<'a>, Error> {
+    let mut run = RecordedRun::load(&runs.0, runs.run_log(&check_run_id(run)?)?)?;
+    run.graph = images::unpinned(run.graph);
+    Ok(run)
+}
+
+/// The steps of two runs in causal order: each after those that can have affected it.
+fn pair_steps<'s>([left, right]: [&'s RecordedRun<'_>; 2]) -> Result<Vec<StepPair<'s>>, Error> {
+    let steps = [left.steps()?, right.steps()?];
+    let all = steps.into_iter().flat_map(|side| side.iter());
+    let paths: BTreeSet<&Arc<str>> = all.map(|step| &step.path).collect();
+    let mut pairs: Vec<StepPair<'s>> = paths
+        .into_iter()
+        .map(|path| (path, steps.map(|side| side.at(path))))
+        .collect();
+
+    pairs.sort_by_cached_key(|(path, pair)| {
+        // The failure of any other step can cancel a step.
+        let is_cancelled = pair
+            .iter()
+            .flatten()
+            .any(|node| node.status == NodeStatus::Cancelled);
+
+        // A removed step can share its position with its successor, and then comes first.
+        let graph = if pair[1].is_some() {
+            &right.graph
+        } else {
+            &left.graph
+        };
+
+        let ended = pair.iter().flatten().find_map(|node| node.end_index);
+        (
+            is_cancelled,
+            graph.causal_position(path),
+            pair[1].is_some(),
+            ended,
+        )
+    });
+    Ok(pairs)
 }
 
 /// Converts a difference for a response, with its values truncated.
@@ -117,5 +135,52 @@ pub fn to_message(
         subject,
         left,
         right,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::ids::LogIndex;
+    use dagmar_common::record::NodeRecord;
+    use dagmar_common::record::artifacts::NoListings;
+    use dagmar_common::record::compare::result_differences;
+    use dagmar_common::value::Value;
+
+    use super::*;
+    use crate::recorded_run::tests::{chain, run_of};
+    use crate::testing::node;
+
+    fn step(path: &str, ended: u64, rows: &str) -> NodeRecord {
+        NodeRecord {
+            end_index: Some(LogIndex(ended)),
+            outputs: vec![("rows".into(), Value::text(rows))],
+            ..node(path, NodeStatus::Succeeded)
+        }
+    }
+
+    #[test]
+    fn a_cancelled_step_is_not_the_first_difference() {
+        // The graph lacks these steps, so only their ends order them.
+        let graph = chain(&["other"], None);
+        let cancelled = NodeRecord {
+            status: NodeStatus::Cancelled,
+            ..step("z", 3, "1")
+        };
+        let left = run_of(
+            &graph,
+            vec![step("z", 3, "1"), step("load", 4, "120"), step("a", 9, "5")],
+        );
+        let right = run_of(
+            &graph,
+            vec![cancelled, step("load", 5, "118"), step("a", 8, "6")],
+        );
+
+        let mut found = Vec::new();
+        for pair in pair_steps([&left, &right]).unwrap() {
+            for difference in result_differences([&graph; 2], pair, &NoListings).unwrap() {
+                found.push(format!("{}: {}", pair.0, difference.name));
+            }
+        }
+        assert_eq!(found, ["load: output rows", "a: output rows", "z: state"]);
     }
 }

@@ -14,7 +14,7 @@ use super::causes::{changed_entries, subject};
 use super::reads::describe_state;
 use super::{text, to_message};
 use crate::recorded_inputs::{CredentialPaths, if_available};
-use crate::retry::written_files::state_of;
+use crate::recorded_run::state_of;
 
 const FILES_MAX: usize = 100;
 

@@ -4,16 +4,15 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use dagmar_common::data::display_path;
 use dagmar_common::error::Error;
-use dagmar_common::record::compare::{
-    ComparedRun, Difference, StepPair, result_differences, varying_outputs,
-};
+use dagmar_common::record::compare::{Difference, StepPair, result_differences, varying_outputs};
 use dagmar_common::record::display::format_count;
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{FileState, Observation, Trace, TracedPath};
 use dagmar_storage::tree::StoreLister;
 
 use super::reads::describe_state;
-use crate::recorded_inputs::{CredentialPaths, complete_trace, working_dir};
+use crate::recorded_inputs::CredentialPaths;
+use crate::recorded_run::RecordedRun;
 
 /// Bounds the time of a comparison. One pair of traces is in memory at a time.
 const TRACED_STEPS_MAX: usize = 50_000;
@@ -36,16 +35,17 @@ pub(super) struct Results {
 
 pub(super) fn compare(
     blobs: &dyn BlobSource,
-    sides: [&ComparedRun; 2],
+    sides: [&RecordedRun<'_>; 2],
     pairs: &[StepPair<'_>],
     max_steps: usize,
 ) -> Result<Results, Error> {
     let lister = StoreLister::new(blobs);
     let mut results = Results::default();
     let mut loaded = 0;
-    let credentials = CredentialPaths::of(sides.map(|side| &side.graph));
+    let graphs = sides.map(|side| &side.graph);
+    let credentials = CredentialPaths::of(graphs);
     for (index, pair) in pairs.iter().enumerate() {
-        let mut differences = result_differences(sides, *pair, &lister)?;
+        let mut differences = result_differences(graphs, *pair, &lister)?;
         if results.steps.len() == max_steps {
             results.omitted_steps += u64::from(!differences.is_empty());
             continue;
@@ -57,8 +57,8 @@ pub(super) fn compare(
             loaded += 1;
             if loaded > TRACED_STEPS_MAX {
                 results.uncompared_steps += 1;
-            } else if let Some(left) = complete_trace(blobs, left)?
-                && let Some(right) = complete_trace(blobs, right)?
+            } else if let Some(left) = sides[0].complete_trace(left)?
+                && let Some(right) = sides[1].complete_trace(right)?
             {
                 let step = TracedStep {
                     index,
@@ -91,7 +91,7 @@ struct TracedStep<'a> {
 impl Results {
     fn add_writes(
         &mut self,
-        sides: [&ComparedRun; 2],
+        sides: [&RecordedRun<'_>; 2],
         step: &TracedStep<'_>,
         credentials: &CredentialPaths,
         differences: &mut Vec<Difference>,
@@ -117,7 +117,7 @@ impl Results {
         let varies = sides
             .map(|side| varying_outputs(&side.graph, step.path))
             .concat();
-        let dir = working_dir(&sides[1].graph, step.path);
+        let dir = sides[1].directory_of(step.path);
         let mut named = 0;
         let mut unnamed = [0, 0];
         for (path, states) in changed {

@@ -15,9 +15,9 @@ use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{Entry, Tree};
 
 use super::project::is_same;
-use super::recording::if_available;
 use crate::RunBackend;
 use crate::archive::Archive;
+use crate::recorded_inputs::if_available;
 use crate::steps::for_each_step;
 
 /// How far the times of files can be behind the clock.
@@ -111,7 +111,7 @@ fn changed_entries(
 ) -> Result<Vec<Entry>, Error> {
     let load = |root: Option<Digest>| {
         root.map_or(Ok(Tree::default()), |root| {
-            if_available(Tree::load_root(blobs, root))
+            if_available(Tree::load_root(blobs, root)).map(Option::unwrap_or_default)
         })
     };
 

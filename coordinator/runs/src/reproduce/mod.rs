@@ -7,7 +7,6 @@ mod caveat;
 mod earlier_writes;
 mod outside;
 mod project;
-mod recording;
 mod report;
 mod results;
 
@@ -20,17 +19,20 @@ use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
+use dagmar_common::record::artifacts::is_unavailable;
 use dagmar_common::record::{NodeStatus, RunRecord, Submission, SuccessMark};
 use dagmar_coordinator_core::retry::RetryPlan;
+use dagmar_storage::BlobSource;
 use dagmar_storage::references::References;
 use dagmar_storage::replay::RecordedResults;
+use dagmar_storage::tree::Tree;
 pub(crate) use earlier_writes::record_writes;
 use outside::OutsideFiles;
 use project::ProjectFiles;
-use recording::Recording;
 pub(crate) use report::report;
 
 use crate::archive::Archive;
+use crate::recorded_run::RecordedRun;
 use crate::retry::not_ended_error;
 use crate::{RunBackend, RunLaunch, code_snapshots, environments, images};
 
@@ -64,8 +66,8 @@ pub(crate) fn reproduce(
         .archive_if_ended(&original)?
         .ok_or_else(|| not_ended_error(&original))?;
     check_not_reproduction(&archive.manifest.record)?;
-    let recording = Recording::load(backend, archive.run_log()?)?;
-    let mut reproduction = settings(&original, &code, &recording);
+    let recording = RecordedRun::open(backend, &archive)?;
+    let mut reproduction = settings(&original, &code, &recording)?;
 
     let outside = OutsideFiles::of(backend, &recording, Some(&reproduction))?;
     if let Some(outside) = &outside {
@@ -109,7 +111,11 @@ pub(crate) fn reproduce(
     })
 }
 
-fn settings(original: &RunId, code: &ReproducedCode, recording: &Recording) -> Reproduction {
+fn settings(
+    original: &RunId,
+    code: &ReproducedCode,
+    recording: &RecordedRun<'_>,
+) -> Result<Reproduction, Error> {
     let mut reproduction = Reproduction {
         original_run_id: original.to_string(),
         ..Reproduction::default()
@@ -119,13 +125,14 @@ fn settings(original: &RunId, code: &ReproducedCode, recording: &Recording) -> R
             runs_non_idempotent,
         } => {
             reproduction.run_non_idempotent = *runs_non_idempotent;
-            let steps = recording.run.steps.values();
+            let steps = recording.steps()?.iter();
             let marked = steps.filter(|node| SuccessMark::find(&node.outputs).is_some());
             reproduction.marked_steps = marked.map(|node| node.path.to_string()).collect();
+            reproduction.marked_steps.sort();
         }
         ReproducedCode::Changed { .. } => reproduction.with_changes = true,
     }
-    reproduction
+    Ok(reproduction)
 }
 
 fn store_results(backend: &impl RunBackend, recorded: &RecordedResults) -> Result<Digest, Error> {
@@ -146,15 +153,14 @@ fn mark_as_reproduction(context: &mut RunContext, reproduction: Reproduction) {
 fn restore(
     backend: &impl RunBackend,
     archive: &Archive,
-    recording: &Recording,
+    recording: &RecordedRun<'_>,
     code: ReproducedCode,
     request: RequestId,
 ) -> Result<(Submission, Vec<String>), Error> {
     match code {
         ReproducedCode::Recorded { .. } => {
             let graph = graph::encode(&images::pinned_graph(archive.run_log()?, None)?).into();
-            let mut submission =
-                Submission::from_record(recording.record().clone(), graph, request);
+            let mut submission = Submission::from_record(recording.record.clone(), graph, request);
             environments::pin(backend, archive, &mut submission)?;
             let warnings = restore_recorded(backend, archive, recording, &mut submission)?;
             Ok((submission, warnings))
@@ -173,10 +179,10 @@ fn restore(
 fn restore_recorded(
     backend: &impl RunBackend,
     archive: &Archive,
-    recording: &Recording,
+    recording: &RecordedRun<'_>,
     submission: &mut Submission,
 ) -> Result<Vec<String>, Error> {
-    let record = recording.record();
+    let record = &recording.record;
     let graph = submission.decode_graph()?;
     let run = &record.run_id;
     let context = &mut submission.context;
@@ -227,7 +233,7 @@ fn restore_recorded(
 /// Adds the recorded input files to a submission with newer code, and returns warnings.
 fn restore_changed(
     backend: &impl RunBackend,
-    recording: &Recording,
+    recording: &RecordedRun<'_>,
     submission: &mut Submission,
     recorded_inputs: &[String],
 ) -> Result<Vec<String>, Error> {
@@ -253,9 +259,9 @@ fn restore_changed(
     };
 
     let mut files = ProjectFiles::of_snapshot(backend, current)?;
-    let recorded = recording.load_snapshot(backend, recording.last_snapshot())?;
+    let recorded = load_snapshot(backend, recording, recording.last_snapshot())?;
     files.take_from(&recorded, &patterns);
-    let original = &recording.record().context;
+    let original = &recording.record.context;
     if original.code_snapshot.is_none() || original.transfer.is_some() {
         files.undo_writes(recording)?;
         files.add_inputs(recording, Some(&recorded))?;
@@ -316,17 +322,16 @@ pub fn remove_destinations(context: &mut RunContext) {
 /// returns warnings.
 pub(crate) fn restore_for_retry(
     backend: &impl RunBackend,
-    archive: &Archive,
+    recording: &RecordedRun<'_>,
     plan: &RetryPlan,
     submission: &mut Submission,
 ) -> Result<Vec<String>, Error> {
-    let recording = Recording::load(backend, archive.run_log()?)?;
     let graph = submission.decode_graph()?;
-    let mut files = ProjectFiles::of_run(backend, &recording, &submission.context)?;
-    files.add_inputs(&recording, None)?;
+    let mut files = ProjectFiles::of_run(backend, recording, &submission.context)?;
+    files.add_inputs(recording, None)?;
     files.tolerate_missing();
     let mut has_untraced = false;
-    for step in &recording.steps {
+    for step in recording.tasks()? {
         if step.node.status == NodeStatus::Succeeded && !plan.discards(&step.node.path) {
             files.add_writes(step)?;
             has_untraced |= step.complete_trace().is_none();
@@ -339,8 +344,8 @@ pub(crate) fn restore_for_retry(
             .push("  of kept steps that were not traced, only the artifacts are there".to_owned());
     }
 
-    warnings.extend(files.install(backend, &recording, &graph, &mut submission.context)?);
-    if let Some(outside) = OutsideFiles::of(backend, &recording, None)? {
+    warnings.extend(files.install(backend, recording, &graph, &mut submission.context)?);
+    if let Some(outside) = OutsideFiles::of(backend, recording, None)? {
         warnings.extend(outside.install(backend, &mut submission.context)?);
     }
     Ok(warnings)
@@ -390,6 +395,19 @@ fn remove_tracking(graph: &mut Graph, context: &RunContext) {
                 .env
                 .retain(|(name, _)| !TRACKING_VARIABLES.contains(&name.as_str()));
         }
+    }
+}
+
+/// Loads a snapshot without which a run cannot start again.
+fn load_snapshot(
+    blobs: &dyn BlobSource,
+    recording: &RecordedRun<'_>,
+    root: Option<Digest>,
+) -> Result<Tree, Error> {
+    let run = &recording.record.run_id;
+    match Tree::load_root(blobs, root.ok_or_else(|| no_snapshot_error(run))?) {
+        Err(error) if is_unavailable(&error) => Err(code_snapshots::missing_snapshot_error(run)),
+        loaded => loaded,
     }
 }
 

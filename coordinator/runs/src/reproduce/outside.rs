@@ -15,9 +15,9 @@ use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{Doubt, FileHashes, FileState, Input, Observation, Trace, TracedPath};
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
 
-use super::list;
-use super::recording::{Recording, if_available};
-use crate::recorded_inputs::PathOwner;
+use super::{list, load_snapshot};
+use crate::recorded_inputs::{PathOwner, if_available};
+use crate::recorded_run::{RecordedRun, RecordedTask};
 use crate::{RunBackend, blobs};
 
 /// Directories of installed software.
@@ -25,7 +25,7 @@ const SOFTWARE_DIRS: [&str; 5] = ["bin", "lib", "lib64", "libexec", "ssl"];
 const SOFTWARE_EXTENSIONS: [&str; 3] = ["py", "pyc", "so"];
 
 pub(super) struct OutsideFiles<'a> {
-    recording: &'a Recording,
+    recording: &'a RecordedRun<'a>,
     /// Canonical.
     working_tree: PathBuf,
     /// What steps found before the run wrote it.
@@ -46,7 +46,7 @@ impl<'a> OutsideFiles<'a> {
     /// workers have.
     pub fn of(
         backend: &impl RunBackend,
-        recording: &'a Recording,
+        recording: &'a RecordedRun<'a>,
         reproduction: Option<&Reproduction>,
     ) -> Result<Option<Self>, Error> {
         let root = backend
@@ -83,20 +83,23 @@ impl<'a> OutsideFiles<'a> {
         reproduction: Option<&Reproduction>,
     ) -> Result<(), Error> {
         let recording = self.recording;
-        let all_writes = recording.outside_writes();
+        let tasks = recording.tasks()?;
+        let all_writes = outside_writes(tasks);
         let mut written: HashSet<&TracedPath> = HashSet::new();
         let mut visited = HashSet::new();
         let mut follows_untraced = false;
-        for step in &recording.steps {
+        for step in tasks {
             follows_untraced |= step.complete_trace().is_none();
             let Some(trace) = &step.trace else { continue };
 
-            let mode = recording.task(step).zip(reproduction);
+            let mode = recording.graph.task_at(&step.node.path).zip(reproduction);
             let mode = mode.and_then(|(task, reproduction)| task.replay_mode(reproduction));
             if mode.is_none_or(|mode| mode == ReplayMode::IfUnaffected) {
                 let mut shared = Vec::new();
                 if visited.insert(trace.shared_inputs) {
-                    shared = if_available(trace.load_shared_inputs(backend))?.0;
+                    shared = if_available(trace.load_shared_inputs(backend))?
+                        .unwrap_or_default()
+                        .0;
                 }
                 for input in trace.inputs.iter().chain(&shared) {
                     if !written.contains(&input.path) {
@@ -156,7 +159,7 @@ impl<'a> OutsideFiles<'a> {
     /// Refuses a run whose steps would find a file as that run has left it, or would lack one.
     pub fn check_inputs(&self, backend: &impl RunBackend) -> Result<(), Error> {
         let recording = self.recording;
-        let record = self.recording.record();
+        let record = &self.recording.record;
         let run = &record.run_id;
         let seen = self
             .overwritten_inputs
@@ -180,7 +183,7 @@ impl<'a> OutsideFiles<'a> {
             .map(|(path, content)| self.describe(path, content.hash))
             .collect();
         if record.context.code_snapshot.is_none() {
-            let snapshot = recording.load_snapshot(backend, recording.last_snapshot())?;
+            let snapshot = load_snapshot(backend, recording, recording.last_snapshot())?;
             let credentials = self
                 .inputs
                 .keys()
@@ -202,7 +205,7 @@ impl<'a> OutsideFiles<'a> {
 
     /// Refuses a run whose steps would replace the only copies of its results.
     pub fn check_results(&self) -> Result<(), Error> {
-        let record = self.recording.record();
+        let record = &self.recording.record;
         let results = self
             .results
             .iter()
@@ -295,7 +298,7 @@ impl<'a> OutsideFiles<'a> {
                 hash,
                 size,
                 is_executable,
-            } if is_data(&self.recording.record().context, path) => Some((
+            } if is_data(&self.recording.record.context, path) => Some((
                 path,
                 FileContent {
                     hash,
@@ -326,7 +329,7 @@ impl<'a> OutsideFiles<'a> {
     /// Where the relative path from the original's project to a file leads from the working tree.
     /// None if that path would pass through `/`.
     fn beside(&self, path: &TracedPath) -> Option<PathBuf> {
-        let context = &self.recording.record().context;
+        let context = &self.recording.record.context;
         let (levels, rest) = relative_path(context, path.as_path())?;
         let base = self.working_tree.ancestors().nth(levels)?;
         let place = base.join(rest);
@@ -343,6 +346,18 @@ impl<'a> OutsideFiles<'a> {
             .state(place)
             .is_ok_and(|(state, _)| state.hash() == Some(hash))
     }
+}
+
+/// The files that traced steps wrote outside the project, with their last hashes.
+fn outside_writes(tasks: &[RecordedTask]) -> BTreeMap<&TracedPath, Digest> {
+    let writes = tasks
+        .iter()
+        .flat_map(|step| &step.trace)
+        .flat_map(|trace| &trace.writes);
+    let outside = writes.filter(|write| !write.path.is_in_project());
+    outside
+        .filter_map(|write| Some((&write.path, write.state.hash()?)))
+        .collect()
 }
 
 /// Whether an outside file is the user's data, which another machine needs too. Software, and the

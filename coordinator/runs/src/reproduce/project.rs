@@ -1,6 +1,6 @@
 //! The files that steps find when a run starts again: a snapshot, and the inputs that it lacks.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, btree_map};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -17,8 +17,9 @@ use dagmar_storage::credential_files::is_credential;
 use dagmar_storage::trace::{FileHashes, FileState, Input, Observation};
 use dagmar_storage::tree::{Entry, EntryKind, Tree, stays_inside};
 
-use super::list;
-use super::recording::{RecordedTask, Recording, if_available};
+use super::{list, load_snapshot};
+use crate::recorded_inputs::if_available;
+use crate::recorded_run::{RecordedRun, RecordedTask};
 use crate::{RunBackend, blobs};
 
 /// How many missing inputs an error names.
@@ -41,11 +42,11 @@ impl<'a> ProjectFiles<'a> {
     /// The recorded snapshot that `context` names, without what the run has written.
     pub fn of_run(
         blobs: &'a dyn BlobSource,
-        recording: &Recording,
+        recording: &RecordedRun<'_>,
         context: &RunContext,
     ) -> Result<Self, Error> {
         let root = context.snapshot();
-        let mut files = ProjectFiles::new(blobs, recording.load_snapshot(blobs, root)?);
+        let mut files = ProjectFiles::new(blobs, load_snapshot(blobs, recording, root)?);
         // The snapshot of a retry has the files of the earlier generations.
         if root != recording.first_snapshot() {
             files.undo_writes(recording)?;
@@ -67,20 +68,20 @@ impl<'a> ProjectFiles<'a> {
     }
 
     /// Resets the files that a run has written to what they were before it.
-    pub fn undo_writes(&mut self, recording: &Recording) -> Result<(), Error> {
+    pub fn undo_writes(&mut self, recording: &RecordedRun<'_>) -> Result<(), Error> {
         self.reset(
             recording,
-            recording.steps.iter().flat_map(RecordedTask::written),
+            recording.tasks()?.iter().flat_map(RecordedTask::written),
         )
     }
 
     /// Resets files to what they were before a run.
     pub fn reset<'p>(
         &mut self,
-        recording: &Recording,
+        recording: &RecordedRun<'_>,
         paths: impl Iterator<Item = &'p Path>,
     ) -> Result<(), Error> {
-        let first = recording.load_snapshot(self.blobs, recording.first_snapshot())?;
+        let first = load_snapshot(self.blobs, recording, recording.first_snapshot())?;
         for path in paths {
             match first.get(path) {
                 Some(entry) => self.insert(path, entry.kind.clone()),
@@ -110,20 +111,20 @@ impl<'a> ProjectFiles<'a> {
     /// found as it is in the snapshot `superseded` is left out.
     pub fn add_inputs(
         &mut self,
-        recording: &Recording,
+        recording: &RecordedRun<'_>,
         superseded: Option<&Tree>,
     ) -> Result<(), Error> {
         let mut written = HashSet::new();
         let mut wanted = BTreeMap::<PathBuf, EntryKind>::new();
-        let mut snapshots = BTreeMap::new();
-        for step in &recording.steps {
-            if let (Some(trace), Some(task)) = (&step.trace, recording.task(step)) {
+        let mut snapshots = recording.snapshots();
+        for step in recording.tasks()? {
+            if let Some(trace) = &step.trace
+                && let Some(task) = recording.graph.task_at(&step.node.path)
+            {
                 let is_checkpoint = step.matcher(&task.keep);
                 let stored = self.load_tree(trace.input_files)?;
-                let root = recording.snapshot_of(step);
-                if let btree_map::Entry::Vacant(new) = snapshots.entry(root) {
-                    new.insert(self.load_tree(root)?);
-                }
+                let root = recording.snapshot_of(&step.node);
+                let own_snapshot = snapshots.get(root)?.unwrap_or_default();
 
                 for (path, kind) in trace.inputs.iter().flat_map(found_entries) {
                     if !is_plain_path(&path) || written.contains(&*path) || is_checkpoint(&path) {
@@ -143,7 +144,7 @@ impl<'a> ProjectFiles<'a> {
                         .get(&path)
                         .is_some_and(|current| is_same(current, &kind));
                     if is_current || !wanted.contains_key(&path) {
-                        let kind = locate(kind, &path, [&stored, &snapshots[&root]]);
+                        let kind = locate(kind, &path, [&stored, &*own_snapshot]);
                         wanted.insert(path, kind);
                     }
                 }
@@ -202,7 +203,7 @@ impl<'a> ProjectFiles<'a> {
     pub fn install(
         mut self,
         backend: &impl RunBackend,
-        recording: &Recording,
+        recording: &RecordedRun<'_>,
         graph: &Graph,
         context: &mut RunContext,
     ) -> Result<Vec<String>, Error> {
@@ -358,7 +359,7 @@ impl<'a> ProjectFiles<'a> {
 
     fn load_tree(&self, root: Option<Digest>) -> Result<Tree, Error> {
         root.map_or(Ok(Tree::default()), |root| {
-            if_available(Tree::load_root(self.blobs, root))
+            if_available(Tree::load_root(self.blobs, root)).map(Option::unwrap_or_default)
         })
     }
 
@@ -485,8 +486,8 @@ fn secret_files(graph: &Graph) -> impl Iterator<Item = PathBuf> {
     paths.filter(|path| is_plain_path(path))
 }
 
-fn missing_inputs_error(recording: &Recording, missing: &[PathBuf]) -> Error {
-    let run = &recording.record().run_id;
+fn missing_inputs_error(recording: &RecordedRun<'_>, missing: &[PathBuf]) -> Error {
+    let run = &recording.record.run_id;
     let names: Vec<String> = missing.iter().map(|path| display_path(path)).collect();
     let message = format!("inputs of {run} are missing: {}", list(&names));
     let more = names

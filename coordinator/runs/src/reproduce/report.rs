@@ -28,9 +28,10 @@ use dagmar_storage::trace::{FileState, KeyPart, Observation, Trace, TracedPath};
 use inputs::InputAudit;
 
 use super::caveat::{Caveat, Evidence};
-use super::list;
 use super::project::is_same;
-use super::recording::{RecordedTask, Recording, if_available};
+use super::{list, load_snapshot};
+use crate::recorded_inputs::if_available;
+use crate::recorded_run::{RecordedRun, RecordedTask};
 use crate::retry::not_ended_error;
 use crate::{RunBackend, Runs, diff, environments};
 
@@ -57,8 +58,8 @@ pub(crate) fn report(
     if run_log.record.status == RunStatus::Running {
         return Err(not_ended_error(run));
     }
-    let new = Recording::load(&runs.0, run_log)?;
-    let old = Recording::load(
+    let new = RecordedRun::load(&runs.0, run_log)?;
+    let old = RecordedRun::load(
         &runs.0,
         runs.run_log(&check_run_id(&settings.original_run_id)?)?,
     )?;
@@ -71,7 +72,7 @@ pub(crate) fn report(
         settings: &settings,
         old: &old,
         new: &new,
-        outputs: diff::outputs(runs, &[old.run.clone(), new.run.clone()])?,
+        outputs: diff::outputs(runs, [&old, &new])?,
         caveats: BTreeMap::new(),
         report: v1::GetReproductionReportResponse {
             run_id: run.to_string(),
@@ -102,8 +103,8 @@ pub(crate) fn report(
 struct Comparison<'a> {
     blobs: &'a dyn BlobSource,
     settings: &'a Reproduction,
-    old: &'a Recording,
-    new: &'a Recording,
+    old: &'a RecordedRun<'a>,
+    new: &'a RecordedRun<'a>,
     outputs: Vec<(Arc<str>, Outputs)>,
     /// The steps that have each caveat, by task.
     caveats: BTreeMap<(String, Caveat), Vec<Arc<str>>>,
@@ -128,7 +129,7 @@ impl<'a> Comparison<'a> {
         let old = self.old;
         let new = self.new;
         let originals: HashMap<_, _> = old
-            .steps
+            .tasks()?
             .iter()
             .map(|step| (&step.node.path, step))
             .collect();
@@ -143,10 +144,11 @@ impl<'a> Comparison<'a> {
         let mut printing = BTreeMap::new();
         let mut replayed = Vec::new();
         let mut tasks = HashSet::new();
-        for step in &new.steps {
+        for step in new.tasks()? {
             let path = &step.node.path;
             let original = originals.get(&step.node.path).copied();
-            let (Some(task), Some(&position)) = (new.task(step), positions.get(path)) else {
+            let (Some(task), Some(&position)) = (new.graph.task_at(path), positions.get(path))
+            else {
                 continue;
             };
 
@@ -220,7 +222,7 @@ impl<'a> Comparison<'a> {
                     .iter()
                     .any(|(key, _)| OutputKind::UnstoredFiles.matches(key))
             };
-            let is_in_place = self.new.record().context.code_snapshot.is_none();
+            let is_in_place = self.new.record.context.code_snapshot.is_none();
             let may_have_written = is_in_place || has_unstored(original) || has_unstored(step);
             self.add(path, Caveat::NotTraced { may_have_written });
             return Outputs::new();
@@ -287,8 +289,9 @@ impl<'a> Comparison<'a> {
         step: &RecordedTask,
     ) -> Result<(), Error> {
         let path = &step.node.path;
-        let load = |run: &Recording, node: &NodeRecord| {
-            let host = if_available(environments::of_step(self.blobs, run.record(), node))?;
+        let load = |run: &RecordedRun<'_>, node: &NodeRecord| {
+            let host =
+                if_available(environments::of_step(self.blobs, &run.record, node))?.flatten();
             Ok::<_, Error>(software(host, node))
         };
         let before = load(self.old, &original.node)?;
@@ -314,7 +317,8 @@ impl<'a> Comparison<'a> {
         }
 
         // The original's key lacks the variables that its cache ignored.
-        let policy = self.old.task(original).and_then(|task| task.cache.as_ref());
+        let task = self.old.graph.task_at(&original.node.path);
+        let policy = task.and_then(|task| task.cache.as_ref());
         let has_all = policy.is_none_or(|policy| policy.ignored_variables.is_empty());
         let parts = before
             .key
@@ -336,7 +340,7 @@ impl<'a> Comparison<'a> {
         let changed_tasks = self.changed_tasks();
 
         for step in steps {
-            self.flag_replayed_step(step, &changed_tasks, &changed_files);
+            self.flag_replayed_step(step, &changed_tasks, &changed_files)?;
         }
         if self.settings.with_changes {
             self.flag_ignored_defaults();
@@ -351,11 +355,11 @@ impl<'a> Comparison<'a> {
         replayed: ReplayedStep<'_>,
         changed_tasks: &BTreeSet<String>,
         changed_files: &[String],
-    ) {
+    ) -> Result<(), Error> {
         let ReplayedStep { step, task, status } = replayed;
         let path = &step.node.path;
         let with_changes = self.settings.with_changes;
-        let recorded = self.old.run.steps.get(path);
+        let recorded = self.old.steps()?.at(path);
         let is_recorded = recorded.is_some_and(|node| node.status == step.node.status);
         let mut status = status.unwrap_or(ReplayStatus {
             is_recorded,
@@ -370,17 +374,17 @@ impl<'a> Comparison<'a> {
             {
                 outputs.clear();
             }
-            return;
+            return Ok(());
         }
         if task.replay.is_some() {
             // An approval.
-            return;
+            return Ok(());
         }
 
         if step.complete_trace().is_none() {
             let own = wildcard_path(path);
             for changed in changed_tasks {
-                if self.new.run.graph.precedes(changed, &own) {
+                if self.new.graph.precedes(changed, &own) {
                     let change = format!("the result of {} changed", format_step_path(changed));
                     status.changes.push(change);
                 }
@@ -396,12 +400,13 @@ impl<'a> Comparison<'a> {
         }
         self.add_list(path, Caveat::Outdated, status.changes);
         self.add_list(path, Caveat::UnrestoredWrites, status.unrestored);
+        Ok(())
     }
 
     /// Names the parameters whose new defaults have no effect, because they have recorded values.
     fn flag_ignored_defaults(&mut self) {
-        let old = &self.old.run;
-        let new = &self.new.run;
+        let old = self.old;
+        let new = self.new;
         let ignored = new.graph.parameters.iter().filter(|parameter| {
             let name = parameter.name.as_str();
             let mut originals = old.graph.parameters.iter();
@@ -435,18 +440,18 @@ impl<'a> Comparison<'a> {
     fn changed_files(&self) -> Result<Vec<String>, Error> {
         let old = self.old;
         let new = self.new;
-        let context = &self.new.record().context;
+        let context = &self.new.record.context;
         let fresh = context
             .fresh_directory
             .as_ref()
             .and_then(|directory| directory.files);
-        let before = old.load_snapshot(self.blobs, old.last_snapshot())?;
-        let current = new.load_snapshot(self.blobs, new.last_snapshot())?;
-        let used = new.load_snapshot(self.blobs, fresh.or(new.last_snapshot()))?;
+        let before = load_snapshot(self.blobs, old, old.last_snapshot())?;
+        let current = load_snapshot(self.blobs, new, new.last_snapshot())?;
+        let used = load_snapshot(self.blobs, new, fresh.or(new.last_snapshot()))?;
         let written = old
-            .steps
+            .tasks()?
             .iter()
-            .chain(&new.steps)
+            .chain(new.tasks()?)
             .flat_map(RecordedTask::written);
         let pipelines = context.definition_files().map(Path::new);
         let ignored: HashSet<&Path> = written.chain(pipelines).collect();
@@ -663,11 +668,12 @@ fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<(bool,
 /// depends on how the text was cut into fragments. Stderr also has Dagmar's own messages.
 fn stdout_checksums(
     runs: &dyn RunAccess,
-    run: &Recording,
+    run: &RecordedRun<'_>,
     steps: &BTreeMap<Arc<str>, bool>,
 ) -> Result<HashMap<Arc<str>, (usize, u32)>, Error> {
+    let recorded = run.steps()?;
     let mut checksums = HashMap::<_, (usize, u32)>::new();
-    for fragment in runs.logs(&run.record().run_id, LogQuery::default())? {
+    for fragment in runs.logs(&run.record.run_id, LogQuery::default())? {
         let LogFragment {
             path,
             attempt,
@@ -675,10 +681,8 @@ fn stdout_checksums(
             bytes,
             ..
         } = fragment?;
-        let is_last = run
-            .run
-            .steps
-            .get(&path)
+        let is_last = recorded
+            .at(&path)
             .is_some_and(|node| node.last_attempt() == attempt);
         if is_last && stream == LogStream::Stdout && steps.contains_key(&path) && !bytes.is_empty()
         {

@@ -15,9 +15,10 @@ use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, unfold};
 use dagmar_common::value::Value;
 use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
 
-use super::recording::Recording;
 use super::remove_tracking;
 use crate::archive::Archive;
+use crate::images;
+use crate::recorded_run::RecordedRun;
 
 /// Turns approvals, waits and child runs into tasks that repeat the recorded results. On a
 /// cluster, an approval with restricted approvers asks again, since the steps behind it run again.
@@ -64,20 +65,21 @@ pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction, is_cl
 /// The results of the steps that a reproduction with this graph may replay.
 pub(super) fn collect(
     archive: &Archive,
-    recording: &Recording,
+    recording: &RecordedRun<'_>,
     graph: &Graph,
     reproduction: &Reproduction,
 ) -> Result<RecordedResults, Error> {
-    let record = recording.record();
+    let record = &recording.record;
+    let steps = recording.steps()?;
     let labels = frame_labels(archive)?;
-    let mut recorded_graph = recording.run.graph.clone();
+    let mut recorded_graph = images::unpinned(recording.graph.clone());
     remove_tracking(&mut recorded_graph, &record.context);
     let mut results = RecordedResults {
         run: record.run_id.to_string(),
         parameters: fingerprints(&record.initial_parameters),
         ..RecordedResults::default()
     };
-    for node in recording.run.steps.values() {
+    for node in steps.iter() {
         // The original's steps that were generated are not in a newer graph yet.
         let mut task = graph.task_at(&node.path);
         if task.is_none() && graph.may_contain(&node.path) {
@@ -111,7 +113,7 @@ pub(super) fn collect(
     }
 
     if !results.steps.is_empty() {
-        let outputs = recording.run.steps.values().flat_map(|node| &node.outputs);
+        let outputs = steps.iter().flat_map(|node| &node.outputs);
         let values = record.initial_parameters.iter().chain(outputs);
         let values = values.filter(|(key, _)| !OutputKind::of(key).is_log_only());
         results.known_values = values.map(|(key, value)| fingerprint(key, value)).collect();

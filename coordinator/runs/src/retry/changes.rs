@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::cache_status::CacheStatus;
-use dagmar_common::context::RunContext;
 use dagmar_common::data::{self, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, MapItems, Task};
@@ -33,14 +32,12 @@ use dagmar_storage::trace::{
 use dagmar_storage::tree::Tree;
 
 use super::trace_check::{CurrentFiles, TraceCheck, TracedAttempt};
-use super::written_files::{
-    WriteOrigin, WrittenFiles, load_trace, period_of, state_of, without_dots,
-};
 use super::{plan, step_source};
-use crate::archive::Archive;
 use crate::images::{self, ImagesByName};
-use crate::recorded_inputs::if_available;
-use crate::steps::{TaskIndex, for_each_step};
+use crate::recorded_run::{
+    RecordedRun, Snapshots, WriteIndex, WriteOrigin, period_of, state_of, without_dots,
+};
+use crate::steps::TaskIndex;
 use crate::{RunBackend, SecretLookups, WorkingTree, blobs};
 
 /// A step names this many doubts as reasons.
@@ -61,7 +58,6 @@ pub(crate) enum InvalidationScope {
 /// What a comparison has found besides the steps that must run.
 #[derive(Default)]
 pub(crate) struct Findings {
-    pub written: WrittenFiles,
     /// The project files that have changed, without those that the run wrote.
     pub changed_files: Vec<Difference>,
     /// The tasks that have results without a trace.
@@ -72,24 +68,21 @@ pub(crate) struct Findings {
     pub unchecked_secrets: BTreeSet<String>,
 }
 
-/// `graphs` are those of the archive and of the submission.
+/// `graph` is that of the submission.
 pub(crate) fn find(
     backend: &impl RunBackend,
-    archive: &Archive,
+    run: &RecordedRun<'_>,
     submission: &Submission,
-    [recorded, graph]: [&Graph; 2],
+    graph: &Graph,
     scope: InvalidationScope,
     secrets: SecretLookups,
 ) -> Result<(GraphChanges, Findings), Error> {
-    let record = &archive.manifest.record;
+    let record = &run.record;
     let context = &submission.context;
     let tree = backend.working_tree();
-    let written = WrittenFiles::of(archive, backend)?;
+    let written = run.writes()?;
 
-    let mut snapshots = Snapshots {
-        blobs: backend,
-        loaded: HashMap::new(),
-    };
+    let mut snapshots = run.snapshots();
     let snapshot = snapshots.get(context.snapshot())?;
     let hashes = tree.map(|tree| tree.file_hashes()).unwrap_or_default();
     let live = tree.map(|tree| LiveFiles {
@@ -107,7 +100,8 @@ pub(crate) fn find(
     let mut review = StepReview {
         scope,
         secrets,
-        context: &record.context,
+        blobs: backend,
+        run,
         submission,
         tree,
         images: match tree {
@@ -115,58 +109,38 @@ pub(crate) fn find(
             Some(tree) => tree.images(graph),
             None => images::moved_on_client(&record.context, context),
         },
-        traces: TraceCheck::new(backend, &files, &written, tree.and_then(|tree| tree.salt())),
+        traces: TraceCheck::new(backend, &files, written, tree.and_then(|tree| tree.salt())),
         snapshot: snapshot.as_deref(),
         snapshots,
         changed_sources: HashMap::new(),
         changed_variables: HashMap::new(),
         changed_inputs: BTreeMap::new(),
         used_values: BTreeMap::new(),
-        earlier_snapshots: BTreeSet::from_iter(record.context.snapshot()),
+        earlier_snapshots: BTreeSet::from_iter(run.last_snapshot()),
         findings: Findings::default(),
     };
 
     let tasks = TaskIndex::new(graph);
-    review.add_steps(archive, &tasks)?;
+    review.add_steps(&tasks)?;
     if scope == InvalidationScope::NewRun {
-        review.add_lost_results(backend, archive)?;
-        review.add_reasons(changed_outputs(&written, &files, is_in_place));
+        review.add_lost_results(backend)?;
+        review.add_reasons(changed_outputs(written, &files, is_in_place));
         review
             .changed_inputs
             .retain(|step, _| tasks.get(step).is_some());
     }
-    review.list_changed_files(record, &written)?;
+    review.list_changed_files(record, written)?;
 
-    let changes = review.compare_graphs(backend, archive, [recorded, graph])?;
-    let mut findings = review.findings;
-    findings.written = written;
-    Ok((changes, findings))
-}
-
-struct Snapshots<'a> {
-    blobs: &'a dyn BlobSource,
-    loaded: HashMap<Digest, Option<Rc<Tree>>>,
-}
-
-impl Snapshots<'_> {
-    /// None if the run has no snapshot, or was imported without it.
-    fn get(&mut self, root: Option<Digest>) -> Result<Option<Rc<Tree>>, Error> {
-        let Some(root) = root else { return Ok(None) };
-        if let Some(known) = self.loaded.get(&root) {
-            return Ok(known.clone());
-        }
-        let tree = if_available(Tree::load_root(self.blobs, root))?.map(Rc::new);
-        self.loaded.insert(root, tree.clone());
-        Ok(tree)
-    }
+    let changes = review.compare_graphs(backend, graph)?;
+    Ok((changes, review.findings))
 }
 
 /// Judges the steps of the earlier run one by one.
 struct StepReview<'a> {
     scope: InvalidationScope,
     secrets: SecretLookups,
-    /// That of the earlier run.
-    context: &'a RunContext,
+    blobs: &'a dyn BlobSource,
+    run: &'a RecordedRun<'a>,
     submission: &'a Submission,
     tree: Option<&'a dyn WorkingTree>,
     images: ImagesByName,
@@ -185,23 +159,20 @@ struct StepReview<'a> {
 }
 
 impl<'a> StepReview<'a> {
-    fn add_steps(&mut self, archive: &Archive, tasks: &TaskIndex<'a>) -> Result<(), Error> {
-        for_each_step(archive.entries(), |step| {
+    fn add_steps(&mut self, tasks: &TaskIndex<'a>) -> Result<(), Error> {
+        let run = self.run;
+        run.for_each_step(|step| {
             let has_result = matches!(step.status, NodeStatus::Succeeded | NodeStatus::Failed);
             if has_result && let Some(task) = tasks.get(&step.path) {
-                self.add(&step, task)?;
+                self.add(step, task)?;
             }
             Ok(())
         })
     }
 
-    fn add_lost_results(
-        &mut self,
-        backend: &impl RunBackend,
-        archive: &Archive,
-    ) -> Result<(), Error> {
+    fn add_lost_results(&mut self, backend: &impl RunBackend) -> Result<(), Error> {
         let find_missing = |digests: &[Digest]| blobs::missing(backend, digests);
-        let lost = plan::steps_with_lost_results(archive, backend, &find_missing)?;
+        let lost = plan::steps_with_lost_results(self.run, backend, &find_missing)?;
         self.add_reasons(lost);
         Ok(())
     }
@@ -215,7 +186,7 @@ impl<'a> StepReview<'a> {
     fn list_changed_files(
         &mut self,
         record: &RunRecord,
-        written: &WrittenFiles,
+        written: &WriteIndex,
     ) -> Result<(), Error> {
         let Some(snapshot) = self.snapshot else {
             return Ok(());
@@ -233,10 +204,9 @@ impl<'a> StepReview<'a> {
     fn compare_graphs(
         &self,
         backend: &impl RunBackend,
-        archive: &Archive,
-        [recorded, graph]: [&Graph; 2],
+        graph: &Graph,
     ) -> Result<GraphChanges, Error> {
-        let parameters = parameters_of(&archive.manifest.record, self.submission);
+        let parameters = parameters_of(&self.run.record, self.submission);
         let outage = OnceCell::new();
         let external = ExternalChanges {
             parameters: changed_parameters(&parameters),
@@ -249,10 +219,10 @@ impl<'a> StepReview<'a> {
             used_values: &self.used_values,
             changed_inputs: &self.changed_inputs,
             has_stand_ins: self.scope == InvalidationScope::NewRun,
-            output_names: &|| written_values(archive),
+            output_names: &|| written_values(self.run),
         };
 
-        let changes = GraphChanges::between(recorded, graph, &external);
+        let changes = GraphChanges::between(&self.run.graph, graph, &external);
         if let Some(error) = outage.get() {
             return Err(error.clone());
         }
@@ -260,10 +230,8 @@ impl<'a> StepReview<'a> {
     }
 
     fn add(&mut self, step: &NodeRecord, task: &'a Task) -> Result<(), Error> {
-        let trace = load_trace(step, self.snapshots.blobs)?.filter(Trace::is_complete);
-        let root = step
-            .code_snapshot(self.context, None)
-            .or(self.context.snapshot());
+        let trace = self.run.complete_trace(step)?;
+        let root = self.run.snapshot_of(step);
         self.add_used_values(step, trace.as_ref());
         if SuccessMark::find(&step.outputs).is_some() {
             // No file made its result, and a mark applies only to its own run.
@@ -331,7 +299,7 @@ impl<'a> StepReview<'a> {
         let (Some(old), Some(new)) = (self.snapshots.get(root)?, self.snapshot) else {
             return Ok(None);
         };
-        let compare = || step_source::has_changed(task, [&old, new], self.snapshots.blobs);
+        let compare = || step_source::has_changed(task, [&old, new], self.blobs);
         let has_changed = *self
             .changed_sources
             .entry((task, root))
@@ -451,7 +419,7 @@ fn may_have_expired(step: &NodeRecord, task: &Task) -> bool {
 
 /// The steps whose files are no longer as the run left them, and cannot be restored.
 fn changed_outputs(
-    written: &WrittenFiles,
+    written: &WriteIndex,
     files: &dyn FileView,
     is_in_place: bool,
 ) -> BTreeMap<Arc<str>, PlanReason> {
@@ -476,7 +444,7 @@ fn changed_files(
     record: &RunRecord,
     earlier: &[Rc<Tree>],
     current: &Tree,
-    written: &WrittenFiles,
+    written: &WriteIndex,
     root: Option<&Path>,
 ) -> Vec<Difference> {
     let context = &record.context;
@@ -571,11 +539,11 @@ fn item_edit(
     Ok(hashes(new)?.map(|new| ListEdit::between(&old, &new)))
 }
 
-fn written_values(archive: &Archive) -> OutputNames {
+fn written_values(run: &RecordedRun<'_>) -> OutputNames {
     let mut written = OutputNames::default();
     // The planner reads the same entries next, and reports any damage.
-    let _ = for_each_step(archive.entries(), |step| {
-        written.push(&step);
+    let _ = run.for_each_step(|step| {
+        written.push(step);
         Ok(())
     });
     written

@@ -8,7 +8,6 @@ pub(crate) mod changes;
 pub mod plan;
 pub(crate) mod step_source;
 mod trace_check;
-pub mod written_files;
 
 use changes::InvalidationScope;
 use dagmar_api::{Cancellation, RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
@@ -24,6 +23,7 @@ use dagmar_proto::v1;
 use plan::{Listing, ReusePlan};
 
 use crate::archive::Archive;
+use crate::recorded_run::RecordedRun;
 use crate::{ImportedSteps, RunBackend, RunLaunch, SecretLookups, code_snapshots, reproduce};
 
 pub fn retry(
@@ -48,18 +48,15 @@ pub fn retry(
     if next.submission.context.fresh_directory.is_some() {
         warnings = reproduce::restore_for_retry(
             backend,
-            &archive,
+            &next.recorded,
             &next.plan.steps,
             &mut next.submission,
         )?;
     } else if let Some(tree) = backend.working_tree() {
-        tree.restore(
-            &archive,
-            &mut next.submission,
-            &next.plan.steps,
-            &next.plan.findings.written,
-        )?;
+        tree.restore(&next.recorded, &mut next.submission, &next.plan.steps)?;
     }
+    // It may hold every trace of the run, and the next generation needs the memory.
+    drop(next.recorded);
 
     let import = ImportedSteps {
         generation: next.generation,
@@ -102,15 +99,17 @@ pub fn dry_run(backend: &impl RunBackend, request: RetryRequest) -> Result<v1::R
     Ok(NextGeneration::plan(backend, &archive, request)?.describe(Listing::All))
 }
 
-struct NextGeneration {
+struct NextGeneration<'a> {
+    /// The generation before it.
+    recorded: RecordedRun<'a>,
     generation: u32,
     submission: Submission,
     plan: ReusePlan,
 }
 
-impl NextGeneration {
+impl<'a> NextGeneration<'a> {
     fn plan(
-        backend: &impl RunBackend,
+        backend: &'a impl RunBackend,
         archive: &Archive,
         request: RetryRequest,
     ) -> Result<Self, Error> {
@@ -133,14 +132,14 @@ impl NextGeneration {
         check_same_partition(&submission.context, record)?;
         inherit(&mut submission.context, record);
 
-        let recorded = archive.run_log()?.decode_graph()?;
-        let graph = keep_written_sections(&mut submission, &recorded)?;
+        let recorded = RecordedRun::open(backend, archive)?;
+        let graph = keep_written_sections(&mut submission, &recorded.graph)?;
 
         let (changes, findings) = changes::find(
             backend,
-            archive,
+            &recorded,
             &submission,
-            [&recorded, &graph],
+            &graph,
             scope,
             SecretLookups::Forbidden,
         )?;
@@ -153,7 +152,7 @@ impl NextGeneration {
 
         let plan = ReusePlan { steps, findings };
         if plan.steps.is_empty()
-            && recorded == graph
+            && recorded.graph == graph
             && !changes::has_changed_parameters(record, &submission)
         {
             return Err(plan::nothing_to_run_error(record, &plan));
@@ -162,10 +161,11 @@ impl NextGeneration {
         plan::check_results_exist(backend, &submission.run, &plan.steps)?;
         let is_fresh = submission.context.fresh_directory.is_some();
         if !is_fresh && let Some(tree) = backend.working_tree() {
-            tree.check_restore(archive, &submission, &plan.steps, &plan.findings.written)?;
+            tree.check_restore(&recorded, &submission, &plan.steps)?;
         }
 
         Ok(NextGeneration {
+            recorded,
             generation: record.generation + 1,
             submission,
             plan,

@@ -26,7 +26,7 @@ use dagmar_storage::references::{BlobUse, BlobUses, FindMissing, References};
 use super::changes::Findings;
 use crate::archive::Archive;
 use crate::dry_run::UNKNOWN_SECRET;
-use crate::steps::for_each_step;
+use crate::recorded_run::RecordedRun;
 use crate::{RunBackend, blobs, diff};
 
 /// How many missing results an error names.
@@ -327,14 +327,14 @@ fn result_name(StoredResult { key, value, .. }: &StoredResult) -> String {
 
 /// The steps whose results are lost, by dot path.
 pub(crate) fn steps_with_lost_results(
-    archive: &Archive,
+    run: &RecordedRun<'_>,
     source: &dyn BlobSource,
     find_missing: FindMissing<'_>,
 ) -> Result<BTreeMap<Arc<str>, PlanReason>, Error> {
     let mut results = Vec::new();
-    for_each_step(archive.entries(), |step| {
+    run.for_each_step(|step| {
         if step.status == NodeStatus::Succeeded {
-            results.extend(StoredResult::of_step(&step));
+            results.extend(StoredResult::of_step(step));
         }
         Ok(())
     })?;
@@ -364,7 +364,9 @@ pub fn lost_results(
     };
 
     // The lines only add detail to another error.
-    let lost = steps_with_lost_results(archive, source, &find_missing).unwrap_or_default();
+    let lost = RecordedRun::open(source, archive)
+        .and_then(|run| steps_with_lost_results(&run, source, &find_missing))
+        .unwrap_or_default();
     lost.iter()
         .take(LISTED_RESULTS_MAX)
         .map(|(step, reason)| format!("step {}: {reason}", format_step_path(step)))

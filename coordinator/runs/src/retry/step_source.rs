@@ -10,7 +10,7 @@ use dagmar_storage::BlobSource;
 
 use dagmar_storage::tree::{ContentReader, Tree};
 
-use super::written_files::{without_dots, working_directory};
+use crate::recorded_run::{without_dots, working_directory};
 
 /// The name of a task's function or notebook, if it has one in a file.
 pub(super) fn name(task: &Task) -> Option<&str> {

@@ -18,7 +18,7 @@ use dagmar_storage::trace::{
 };
 use dagmar_storage::tree::{EntryKind, Tree};
 
-use super::written_files::{WrittenFiles, state_of};
+use crate::recorded_run::{WriteIndex, state_of};
 
 /// The files that the steps of the next run would see.
 pub(super) struct CurrentFiles<'a> {
@@ -129,7 +129,7 @@ pub(super) struct TracedAttempt<'a> {
 pub(super) struct TraceCheck<'a> {
     blobs: &'a dyn BlobSource,
     files: &'a CurrentFiles<'a>,
-    written: &'a WrittenFiles,
+    written: &'a WriteIndex,
     salt: Option<Salt>,
     shared: HashMap<Digest, Comparison>,
 }
@@ -138,7 +138,7 @@ impl<'a> TraceCheck<'a> {
     pub fn new(
         blobs: &'a dyn BlobSource,
         files: &'a CurrentFiles<'a>,
-        written: &'a WrittenFiles,
+        written: &'a WriteIndex,
         salt: Option<Salt>,
     ) -> Self {
         TraceCheck {
@@ -194,7 +194,7 @@ impl<'a> TraceCheck<'a> {
 struct InputCheck<'a> {
     code: &'a TracedCode,
     files: &'a CurrentFiles<'a>,
-    written: &'a WrittenFiles,
+    written: &'a WriteIndex,
     salt: Option<&'a Salt>,
     attempt: TracedAttempt<'a>,
 }
@@ -334,7 +334,7 @@ mod tests {
         };
         let compare = |new: &Tree| {
             let files = CurrentFiles::new(&NoBlobs, Some(new), None);
-            let written = WrittenFiles::default();
+            let written = WriteIndex::default();
             let attempt = TracedAttempt {
                 step: "a",
                 started_at: WallTime(1),

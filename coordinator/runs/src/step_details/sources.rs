@@ -17,8 +17,8 @@ use dagmar_storage::tree::{ContentReader, Tree};
 
 use super::TaskStep;
 use crate::recorded_inputs::{self, CredentialPaths, if_available};
+use crate::recorded_run::{without_dots, working_directory};
 use crate::retry::step_source::module_files;
-use crate::retry::written_files::{without_dots, working_directory};
 
 const SOURCES_MAX: usize = 5;
 const SOURCE_BYTES_MAX: u64 = 256 << 10;

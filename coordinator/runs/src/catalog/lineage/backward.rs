@@ -11,8 +11,11 @@ use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::LayerContent;
 
-use super::step_io::{Data, Inputs, Origin, Parameter, RunSteps, hash_of, is_empty, value_item};
+use super::step_io::{
+    Data, Inputs, Origin, Parameter, hash_of, is_empty, step_reference, tasks_behind, value_item,
+};
 use super::{STEPS_MAX, Search, add_producer};
+use crate::recorded_run::RecordedRun;
 
 const WANTED_MAX: usize = 500_000;
 
@@ -69,10 +72,11 @@ impl Backward<'_, '_> {
         };
 
         self.values.clear();
+        let steps = run.steps()?;
         // A composite repeats the outputs of its steps.
-        for index in (0..run.steps.len())
+        for index in (0..steps.len())
             .rev()
-            .filter(|index| run.steps[*index].frame_count == 0)
+            .filter(|index| steps[*index].frame_count == 0)
         {
             if self.search.is_cut_short() {
                 return Ok(());
@@ -92,7 +96,7 @@ impl Backward<'_, '_> {
         if self.origin.is_none() && !found.is_empty() {
             let outputs = found
                 .iter()
-                .map(|data| data.to_item(&run.credentials))
+                .map(|data| data.to_item(run.credentials()))
                 .collect();
             self.search
                 .add_step(&run, None, false, [Vec::new(), outputs]);
@@ -100,10 +104,10 @@ impl Backward<'_, '_> {
         Ok(())
     }
 
-    fn step(&mut self, run: &RunSteps, index: usize) -> Result<(), Error> {
-        let step = &run.steps[index];
+    fn step(&mut self, run: &RecordedRun<'_>, index: usize) -> Result<(), Error> {
+        let step = &run.steps()?[index];
         let id = &run.record.run_id;
-        let trace = self.search.reader.trace(step)?;
+        let trace = self.search.reader.trace(run, step)?;
         let outputs = self.search.reader.outputs(&step.outputs, trace.as_ref())?;
         let found = self.matching(outputs)?;
         let values = self.values.remove(&index);
@@ -114,7 +118,7 @@ impl Backward<'_, '_> {
         self.note_location(&found);
         let inputs = self.search.reader.inputs(run, index, trace.as_ref())?;
         let read = BTreeSet::from_iter(inputs.data.iter().map(Data::hash));
-        let reference = run.reference(index);
+        let reference = step_reference(run, step);
         let mut outputs = Vec::new();
         for data in found {
             let mut is_needed = false;
@@ -147,7 +151,7 @@ impl Backward<'_, '_> {
                 self.files.insert(data.hash(), open);
             }
             if is_needed || !provided.is_empty() {
-                outputs.push(data.to_item(&run.credentials));
+                outputs.push(data.to_item(run.credentials()));
             }
         }
 
@@ -217,7 +221,7 @@ impl Backward<'_, '_> {
     /// Describes the inputs of the step that is listed next, and looks for their producers.
     fn want(
         &mut self,
-        run: &RunSteps,
+        run: &RecordedRun<'_>,
         index: usize,
         inputs: Inputs,
         trace: Option<&Trace>,
@@ -234,8 +238,7 @@ impl Backward<'_, '_> {
                     provider: Some(provider),
                     ..
                 }) => {
-                    for task in run
-                        .tasks_behind(provider, &name)
+                    for task in tasks_behind(run.steps()?, provider, &name)
                         .into_iter()
                         .take(STEPS_MAX)
                     {
@@ -251,7 +254,7 @@ impl Backward<'_, '_> {
         Ok(items)
     }
 
-    fn want_file(&mut self, run: &RunSteps, input: InputIndex, data: &Data) {
+    fn want_file(&mut self, run: &RecordedRun<'_>, input: InputIndex, data: &Data) {
         self.wanted_count += 1;
         if self.wanted_count > WANTED_MAX {
             self.search.response.truncated = true;

@@ -15,10 +15,13 @@ use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{self, Layer, LayerContent};
 
-use super::step_io::{Data, Parameter, RunSteps, hash_of, is_empty, returned_items, value_item};
+use super::step_io::{
+    Data, Parameter, hash_of, is_empty, returned_items, step_reference, value_item,
+};
 use super::{STEPS_MAX, Search, add_producer};
 use crate::catalog::namespace::directory_name;
-use crate::recorded_inputs::{self, if_available};
+use crate::recorded_inputs::if_available;
+use crate::recorded_run::{RecordedRun, Steps};
 
 const DERIVED_MAX: usize = 1_000_000;
 
@@ -69,7 +72,7 @@ impl Forward<'_, '_> {
         self.versions.clear();
         self.matches.clear();
         let mut has_untraced_step = false;
-        for (index, step) in run.steps.iter().enumerate() {
+        for (index, step) in run.steps()?.iter().enumerate() {
             let has_trace = Trace::named_in(&step.outputs).is_some();
             if step.deciding_attempt().is_none() && (!has_trace || step.frame_count > 0) {
                 continue;
@@ -77,7 +80,7 @@ impl Forward<'_, '_> {
             if self.search.is_cut_short() {
                 return Ok(());
             }
-            let trace = self.search.reader.trace(step)?;
+            let trace = self.search.reader.trace(&run, step)?;
             has_untraced_step |= !trace.as_ref().is_some_and(Trace::is_complete);
             self.step(&run, index, trace.as_ref())?;
         }
@@ -91,8 +94,13 @@ impl Forward<'_, '_> {
         Ok(())
     }
 
-    fn step(&mut self, run: &RunSteps, index: usize, trace: Option<&Trace>) -> Result<(), Error> {
-        let step = &run.steps[index];
+    fn step(
+        &mut self,
+        run: &RecordedRun<'_>,
+        index: usize,
+        trace: Option<&Trace>,
+    ) -> Result<(), Error> {
+        let step = &run.steps()?[index];
         let inputs = self.search.reader.inputs(run, index, trace)?;
         let mut read = self.with_files(run, inputs.data)?;
         if let Some(blob) = trace.and_then(|trace| trace.shared_inputs) {
@@ -106,13 +114,13 @@ impl Forward<'_, '_> {
         }
 
         let mut items = self.derived_files(run, step, &read);
-        items.extend(self.derived_values(run, inputs.parameters));
+        items.extend(self.derived_values(run.steps()?, inputs.parameters));
         if items.is_empty() {
             return Ok(());
         }
 
         let hashes: HashSet<Digest> = read.iter().map(Data::hash).collect();
-        let outputs = self.derive(run, index, trace, &hashes)?;
+        let outputs = self.derive(run, step, trace, &hashes)?;
         let is_traced = trace.is_some_and(Trace::is_complete);
         self.search
             .add_step(run, Some(step), is_traced, [items, outputs]);
@@ -122,7 +130,7 @@ impl Forward<'_, '_> {
     /// Describes what a step has read of the searched file and of the content derived from it.
     fn derived_files(
         &mut self,
-        run: &RunSteps,
+        run: &RecordedRun<'_>,
         step: &NodeRecord,
         read: &[Data],
     ) -> Vec<v1::LineageItem> {
@@ -147,7 +155,7 @@ impl Forward<'_, '_> {
                     .is_none_or(|path| data.kind == Kind::Data || data.is_named_like(path))
             });
             if (is_searched || derived.is_some()) && listed.insert((hash, &data.layer.path)) {
-                let mut item = data.to_item(&run.credentials);
+                let mut item = data.to_item(run.credentials());
                 if let Some(derived) = derived {
                     add_producer(&mut item, &derived.producer);
                 }
@@ -157,12 +165,12 @@ impl Forward<'_, '_> {
         items
     }
 
-    fn add_other_version(&mut self, run: &RunSteps, step: &NodeRecord, hash: Digest) {
+    fn add_other_version(&mut self, run: &RecordedRun<'_>, step: &NodeRecord, hash: Digest) {
         if !self.versions.insert(hash) {
             return;
         }
         let versions = &mut self.search.response.other_versions;
-        if versions.len() < STEPS_MAX && !run.credentials.contains(self.path) {
+        if versions.len() < STEPS_MAX && !run.credentials().contains(self.path) {
             versions.push(v1::FileVersion {
                 run_id: run.record.run_id.to_string(),
                 step: format_step_path(&step.path),
@@ -172,13 +180,13 @@ impl Forward<'_, '_> {
     }
 
     /// Describes those parameters of a step that are derived from the searched file.
-    fn derived_values(&self, run: &RunSteps, parameters: Vec<Parameter>) -> Vec<v1::LineageItem> {
+    fn derived_values(&self, steps: &Steps, parameters: Vec<Parameter>) -> Vec<v1::LineageItem> {
         let mut items = Vec::new();
         for parameter in parameters {
             let Some(provider) = parameter.provider else {
                 continue;
             };
-            let key = (run.steps[provider].path.to_string(), parameter.name.clone());
+            let key = (steps[provider].path.to_string(), parameter.name.clone());
             if let Some(producer) = self.values.get(&key) {
                 let mut item = value_item(Kind::Value, &parameter.name, parameter.value.as_ref());
                 add_producer(&mut item, producer);
@@ -189,7 +197,7 @@ impl Forward<'_, '_> {
     }
 
     /// Adds the files of interest that the step has got from these directories.
-    fn with_files(&mut self, run: &RunSteps, inputs: Vec<Data>) -> Result<Vec<Data>, Error> {
+    fn with_files(&mut self, run: &RecordedRun<'_>, inputs: Vec<Data>) -> Result<Vec<Data>, Error> {
         let mut all = Vec::new();
         for data in inputs {
             let mut files = Vec::new();
@@ -235,13 +243,12 @@ impl Forward<'_, '_> {
     /// Marks the outputs of a step as derived, and describes them.
     fn derive(
         &mut self,
-        run: &RunSteps,
-        index: usize,
+        run: &RecordedRun<'_>,
+        step: &NodeRecord,
         trace: Option<&Trace>,
         read: &HashSet<Digest>,
     ) -> Result<Vec<v1::LineageItem>, Error> {
-        let step = &run.steps[index];
-        let producer = Rc::<str>::from(run.reference(index));
+        let producer = Rc::<str>::from(step_reference(run, step));
         let outputs = self.search.reader.outputs(&step.outputs, trace)?;
         for data in &outputs {
             self.add_derived(data, &producer, read);
@@ -274,7 +281,7 @@ impl Forward<'_, '_> {
                 );
             }
         }
-        let files = outputs.iter().map(|data| data.to_item(&run.credentials));
+        let files = outputs.iter().map(|data| data.to_item(run.credentials()));
         Ok(returned_items(step).chain(files).collect())
     }
 
@@ -304,17 +311,17 @@ impl Forward<'_, '_> {
         );
     }
 
-    fn is_at_path(&self, run: &RunSteps, data: &Data) -> bool {
+    fn is_at_path(&self, run: &RecordedRun<'_>, data: &Data) -> bool {
         !self.path.as_os_str().is_empty() && project_path(run, data) == self.path
     }
 
     /// Whether the project of a run had the searched content at its path.
-    fn is_in_snapshot(&self, run: &RunSteps) -> Result<bool, Error> {
+    fn is_in_snapshot(&self, run: &RecordedRun<'_>) -> Result<bool, Error> {
         let is_in_project = self.path.is_relative() && !self.path.as_os_str().is_empty();
         if !is_in_project {
             return Ok(false);
         }
-        let Some(root) = recorded_inputs::snapshot(&run.record, None) else {
+        let Some(root) = run.last_snapshot() else {
             return Ok(false);
         };
 
@@ -335,7 +342,7 @@ impl Forward<'_, '_> {
 }
 
 /// The path of an input in the project. That of a `file` or `dir` parameter is where it was read.
-fn project_path(run: &RunSteps, data: &Data) -> PathBuf {
+fn project_path(run: &RecordedRun<'_>, data: &Data) -> PathBuf {
     if data.kind != Kind::Data {
         return data.layer.path.clone();
     }

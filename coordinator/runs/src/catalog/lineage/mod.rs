@@ -24,9 +24,10 @@ use dagmar_proto::v1;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{Entry, EntryKind, Found, Tree, Walk};
 use dagmar_storage::{BlobSource, hash};
-use step_io::{Origin, Reader, RunSteps};
+use step_io::{Origin, Reader, artifact_producers, step_reference};
 
 use crate::recorded_inputs;
+use crate::recorded_run::RecordedRun;
 
 /// A shorter prefix would match unrelated files.
 const PREFIX_DIGITS_MIN: usize = 6;
@@ -144,7 +145,8 @@ pub(crate) fn inputs_of(
     let Some(run) = reader.load(run_log)? else {
         return Ok(Default::default());
     };
-    let Some(index) = run.steps.iter().position(|step| *step.path == *path) else {
+    let steps = run.steps()?;
+    let Some(index) = steps.iter().position(|step| *step.path == *path) else {
         return Ok(Default::default());
     };
 
@@ -152,7 +154,7 @@ pub(crate) fn inputs_of(
     let mut inputs = reader.describe(&run, index, inputs, trace)?;
     inputs.sort_by_key(|(_, origin)| !matches!(origin, Origin::Parameter(_)));
     let omitted = inputs.len().saturating_sub(limit);
-    let artifacts = run.artifact_producers(index);
+    let artifacts = artifact_producers(&steps[..index]);
     let items = inputs.into_iter().take(limit).map(|(mut item, origin)| {
         let producer = match origin {
             Origin::Data(data) if data.kind == v1::LineageItemKind::Artifact => artifacts
@@ -163,7 +165,7 @@ pub(crate) fn inputs_of(
             Origin::Outside => None,
         };
         item.producers
-            .extend(producer.map(|index| run.reference(index)));
+            .extend(producer.map(|index| step_reference(&run, &steps[index])));
         item
     });
     Ok((items.collect(), omitted))
@@ -198,7 +200,7 @@ struct Search<'a> {
     listed_items: usize,
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
     fn is_searched(&self, hash: Digest) -> bool {
         self.prefix
             .as_ref()
@@ -213,21 +215,21 @@ impl Search<'_> {
     }
 
     /// None for a run that was removed after it had been listed, or that cannot be searched.
-    fn load(&mut self, run: &RunId) -> Result<Option<RunSteps>, Error> {
+    fn load(&mut self, run: &RunId) -> Result<Option<RecordedRun<'a>>, Error> {
         let run_log = match self.service.run_log(run) {
             Err(error) if error.code == Code::NotFound => return Ok(None),
             run_log => run_log?,
         };
-        let steps = self.reader.load(run_log)?;
-        self.response.truncated |= steps.is_none();
-        Ok(steps)
+        let run = self.reader.load(run_log)?;
+        self.response.truncated |= run.is_none();
+        Ok(run)
     }
 
     /// Adds a step to the response, and returns its index. Without a step, it stands for the
     /// parameters of the run.
     fn add_step(
         &mut self,
-        run: &RunSteps,
+        run: &RecordedRun<'_>,
         step: Option<&NodeRecord>,
         traced: bool,
         [inputs, outputs]: [Vec<v1::LineageItem>; 2],

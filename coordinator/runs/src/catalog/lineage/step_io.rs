@@ -13,9 +13,9 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, ItemSource, is_inside};
 use dagmar_common::ids::Digest;
 use dagmar_common::output::{OutputId, OutputKind};
+use dagmar_common::record::NodeRecord;
 use dagmar_common::record::artifacts::artifacts_in;
 use dagmar_common::record::display::{describe_references, format_count, shorten};
-use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, unfold};
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::value::Value;
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
@@ -28,9 +28,8 @@ use crate::environments;
 use crate::recorded_inputs::{
     CredentialPaths, GivenValue, PathOwner, given_values, if_available, initial_value,
 };
+use crate::recorded_run::{RecordedRun, STEPS_IN_MEMORY_MAX, Steps};
 
-/// The steps of one run are held in memory.
-const RUN_STEPS_MAX: usize = 250_000;
 /// The work of one search, in units of about one comparison of a hash.
 const WORK_MAX: usize = 100_000_000;
 const WORK_PER_BLOB: usize = 200;
@@ -40,18 +39,6 @@ const CACHED_FILES_MAX: usize = 1_000_000;
 /// How many writers of a parameter are searched for the one that a step got its value from.
 const WRITERS_MAX: usize = 1_000;
 const VALUE_CHARS_MAX: usize = 200;
-
-pub(super) struct RunSteps {
-    pub record: RunRecord,
-    pub graph: Graph,
-    /// In causal order. A composite directly follows its steps.
-    pub steps: Vec<NodeRecord>,
-    pub credentials: CredentialPaths,
-    /// The items of maps, by the paths of their frames.
-    labels: HashMap<Arc<str>, Arc<str>>,
-    /// The steps that have returned each parameter.
-    writers: HashMap<Arc<str>, Vec<usize>>,
-}
 
 /// A file or a directory that a step has read or written.
 #[derive(Clone)]
@@ -111,95 +98,97 @@ pub(super) struct Reader<'a> {
     cached_files: usize,
     /// The parameters of the current run, which most of its steps repeat.
     values: HashMap<(Arc<str>, Value), ValueData>,
+    /// The items of the maps of the current run, by the paths of their frames.
+    labels: HashMap<Arc<str>, Arc<str>>,
 }
 
-impl RunSteps {
-    pub fn reference(&self, index: usize) -> String {
-        format_step_reference(&self.record.run_id, &self.steps[index].path)
-    }
+/// `RUN/STEP`
+pub(super) fn step_reference(run: &RecordedRun<'_>, step: &NodeRecord) -> String {
+    format_step_reference(&run.record.run_id, &step.path)
+}
 
-    /// The last step before `index` that has returned this value. It may be a composite.
-    fn provider(&self, index: usize, name: &str, value: Option<&Value>) -> Option<usize> {
-        let writers = self.writers.get(name)?;
-        let earlier = &writers[..writers.partition_point(|writer| *writer < index)];
-        let is_match = |writer: &usize| {
-            let mut outputs = self.steps[*writer].outputs.iter();
-            outputs.any(|(key, found)| **key == *name && value.is_none_or(|value| value == found))
+/// The last step before `index` that has returned this value. It may be a composite.
+fn provider_of(steps: &Steps, index: usize, name: &str, value: Option<&Value>) -> Option<usize> {
+    let writers = steps.returning(name);
+    let earlier = &writers[..writers.partition_point(|writer| *writer < index)];
+    let is_match = |writer: &usize| {
+        let mut outputs = steps[*writer].outputs.iter();
+        outputs.any(|(key, found)| **key == *name && value.is_none_or(|value| value == found))
+    };
+    earlier
+        .iter()
+        .rev()
+        .take(WRITERS_MAX)
+        .copied()
+        .find(is_match)
+}
+
+/// Adds the collections of the maps around a step to `values`. An item of a map gets only its own
+/// part of a collection, so this returns the path of the step's frame by the name of each.
+fn add_collections<'a>(
+    run: &'a RecordedRun<'_>,
+    index: usize,
+    given: &'a BTreeMap<Arc<str>, GivenValue>,
+    values: &mut BTreeMap<Arc<str>, Option<&'a Value>>,
+) -> Result<HashMap<&'a str, &'a str>, Error> {
+    let steps = run.steps()?;
+    let path: &str = &steps[index].path;
+    let composites = run.graph.composites_around(path);
+    let frame_paths = path
+        .match_indices('.')
+        .skip(1)
+        .step_by(2)
+        .map(|(end, _)| &path[..end]);
+
+    let mut frames = HashMap::new();
+    for (composite, frame) in composites.into_iter().zip(frame_paths) {
+        let Some(items) = composite.items() else {
+            continue;
         };
-        earlier
-            .iter()
-            .rev()
-            .take(WRITERS_MAX)
-            .copied()
-            .find(is_match)
-    }
-
-    /// Adds the collections of the maps around a step to `values`. An item of a map gets only its
-    /// own part of a collection, so this returns the path of the step's frame by the name of each.
-    fn add_collections<'a>(
-        &'a self,
-        index: usize,
-        given: &'a BTreeMap<Arc<str>, GivenValue>,
-        values: &mut BTreeMap<Arc<str>, Option<&'a Value>>,
-    ) -> HashMap<&'a str, &'a str> {
-        let path: &str = &self.steps[index].path;
-        let composites = self.graph.composites_around(path);
-        let frame_paths = path
-            .match_indices('.')
-            .skip(1)
-            .step_by(2)
-            .map(|(end, _)| &path[..end]);
-
-        let mut frames = HashMap::new();
-        for (composite, frame) in composites.into_iter().zip(frame_paths) {
-            let Some(items) = composite.items() else {
-                continue;
-            };
-            for name in items.source_names() {
-                let mut value = given.get(name).map(|parameter| &parameter.value);
-                let is_returned = self.provider(index, name, None).is_some();
-                if value.is_none() && !is_returned {
-                    value = initial_value(&self.record, name);
-                }
-                values.insert(name.into(), value);
-                if matches!(items.source, ItemSource::Parameter(_)) {
-                    frames.insert(name, frame);
-                }
+        for name in items.source_names() {
+            let mut value = given.get(name).map(|parameter| &parameter.value);
+            let is_returned = provider_of(steps, index, name, None).is_some();
+            if value.is_none() && !is_returned {
+                value = initial_value(&run.record, name);
+            }
+            values.insert(name.into(), value);
+            if matches!(items.source, ItemSource::Parameter(_)) {
+                frames.insert(name, frame);
             }
         }
-        frames
     }
+    Ok(frames)
+}
 
-    /// The last task before `index` that has put each artifact, by its path and its hash.
-    pub fn artifact_producers(&self, index: usize) -> HashMap<(PathBuf, Digest), usize> {
-        let mut producers = HashMap::new();
-        for (at, step) in self.steps[..index]
-            .iter()
-            .enumerate()
-            .filter(|(_, step)| step.frame_count == 0)
-        {
-            for artifact in artifacts_in(&step.outputs) {
-                let layer = Layer::from(&artifact);
-                let hash = hash_of(&layer);
-                producers.insert((layer.path, hash), at);
-            }
+/// The last of these tasks that has put each artifact, by its path and its hash.
+pub(super) fn artifact_producers(steps: &[NodeRecord]) -> HashMap<(PathBuf, Digest), usize> {
+    let mut producers = HashMap::new();
+    for (at, step) in steps
+        .iter()
+        .enumerate()
+        .filter(|(_, step)| step.frame_count == 0)
+    {
+        for artifact in artifacts_in(&step.outputs) {
+            let layer = Layer::from(&artifact);
+            let hash = hash_of(&layer);
+            producers.insert((layer.path, hash), at);
         }
-        producers
     }
+    producers
+}
 
-    /// The tasks that have returned a parameter: a provider itself, or the steps inside it.
-    pub fn tasks_behind(&self, provider: usize, name: &str) -> Vec<usize> {
-        let writers = self.writers.get(name).map_or(&[][..], Vec::as_slice);
-        let writers = writers[..writers.partition_point(|writer| *writer <= provider)]
-            .iter()
-            .rev();
-        let outer = &self.steps[provider].path;
-        let inside = writers.take_while(|writer| is_inside(&self.steps[**writer].path, outer));
-        inside
-            .copied()
-            .filter(|writer| self.steps[*writer].frame_count == 0)
-            .collect()
-    }
+/// The tasks that have returned a parameter: a provider itself, or the steps inside it.
+pub(super) fn tasks_behind(steps: &Steps, provider: usize, name: &str) -> Vec<usize> {
+    let writers = steps.returning(name);
+    let writers = writers[..writers.partition_point(|writer| *writer <= provider)]
+        .iter()
+        .rev();
+    let outer = &steps[provider].path;
+    let inside = writers.take_while(|writer| is_inside(&steps[**writer].path, outer));
+    inside
+        .copied()
+        .filter(|writer| steps[*writer].frame_count == 0)
+        .collect()
 }
 
 /// The values that a step may have used, by their names outside of it.
@@ -388,6 +377,7 @@ impl<'a> Reader<'a> {
             files,
             cached_files: 0,
             values,
+            labels: HashMap::new(),
         }
     }
 
@@ -399,57 +389,34 @@ impl<'a> Reader<'a> {
         self.work > WORK_MAX
     }
 
-    /// None if the run has too many steps.
-    pub fn load(&mut self, run_log: RunLog) -> Result<Option<RunSteps>, Error> {
+    /// Makes a run the current one. None if it is too large.
+    pub fn load(&mut self, run_log: RunLog) -> Result<Option<RecordedRun<'a>>, Error> {
         self.values.clear();
-        let graph = run_log.decode_graph()?;
-        let mut steps = Vec::new();
-        let mut labels = HashMap::new();
-        for entry in run_log.entries {
-            unfold(entry?, &mut |entry| {
-                match entry {
-                    RunLogEntry::Node(step) => steps.push(step),
-                    RunLogEntry::Frame(frame) => {
-                        labels.insert(frame.path, frame.label);
-                    }
-                    RunLogEntry::Repeated(_) => {}
-                }
-                Ok::<(), Error>(())
-            })?;
-            if steps.len().max(labels.len()) > RUN_STEPS_MAX {
-                return Ok(None);
+        self.labels.clear();
+        let labels = &mut self.labels;
+        let run = RecordedRun::load_if_small(self.source, run_log, &mut |frame| {
+            if labels.len() <= STEPS_IN_MEMORY_MAX {
+                labels.insert(frame.path, frame.label);
             }
+        })?;
+        let Some(run) = run else { return Ok(None) };
+        if self.labels.len() > STEPS_IN_MEMORY_MAX {
+            return Ok(None);
         }
 
-        self.charge(WORK_PER_BLOB + steps.len() * WORK_PER_ENTRY);
-        steps.sort_by_cached_key(|step| (graph.causal_position(&step.path), step.end_index));
-        let mut writers = HashMap::<_, Vec<usize>>::new();
-        for (index, step) in steps.iter().enumerate() {
-            for (key, _) in step
-                .outputs
-                .iter()
-                .filter(|(key, _)| OutputKind::Parameter.matches(key))
-            {
-                writers.entry(key.clone()).or_default().push(index);
-            }
-        }
-
-        let credentials = CredentialPaths::of([&graph]);
-        Ok(Some(RunSteps {
-            record: run_log.record,
-            graph,
-            steps,
-            credentials,
-            labels,
-            writers,
-        }))
+        self.charge(WORK_PER_BLOB + run.steps()?.len() * WORK_PER_ENTRY);
+        Ok(Some(run))
     }
 
-    pub fn trace(&mut self, step: &NodeRecord) -> Result<Option<Trace>, Error> {
-        let Some(blob) = Trace::named_in(&step.outputs) else {
+    pub fn trace(
+        &mut self,
+        run: &RecordedRun<'_>,
+        step: &NodeRecord,
+    ) -> Result<Option<Trace>, Error> {
+        if Trace::named_in(&step.outputs).is_none() {
             return Ok(None);
-        };
-        let trace = if_available(Trace::load(self.source, blob))?;
+        }
+        let trace = run.trace(step)?;
         let entries = trace
             .as_ref()
             .map_or(0, |trace| trace.inputs.len() + trace.writes.len());
@@ -501,23 +468,24 @@ impl<'a> Reader<'a> {
     /// The inputs of a step, apart from the shared inputs of its trace.
     pub fn inputs(
         &mut self,
-        run: &RunSteps,
+        run: &RecordedRun<'_>,
         index: usize,
         trace: Option<&Trace>,
     ) -> Result<Inputs, Error> {
-        let step = &run.steps[index];
+        let steps = run.steps()?;
+        let step = &steps[index];
         let given = given_values(&run.graph, &run.record, step);
         self.charge(given.len() * WORK_PER_ENTRY);
 
         let mut values = used_values(&given, trace);
-        let frames = run.add_collections(index, &given, &mut values);
+        let frames = add_collections(run, index, &given, &mut values)?;
 
         let mut inputs = Inputs::default();
         for (name, value) in values {
-            let provider = run.provider(index, &name, value);
-            let frame = frames
-                .get(&*name)
-                .map(|path| (*path, run.labels.get(*path).map_or("", |label| label)));
+            let provider = provider_of(steps, index, &name, value);
+            let frame_path = frames.get(&*name).copied();
+            let label = frame_path.and_then(|path| self.labels.get(path).cloned());
+            let frame = frame_path.map(|path| (path, label.as_deref().unwrap_or_default()));
             let layers = match value {
                 Some(value) => self.layers(&name, value, frame)?,
                 None => Vec::new(),
@@ -551,7 +519,7 @@ impl<'a> Reader<'a> {
     /// Lists all inputs of a step. The files of packages and of the system are summarized.
     pub fn describe(
         &mut self,
-        run: &RunSteps,
+        run: &RecordedRun<'_>,
         index: usize,
         Inputs {
             mut data,
@@ -579,7 +547,7 @@ impl<'a> Reader<'a> {
                 PathOwner::PackageIndex | PathOwner::Python | PathOwner::System if is_traced => {
                     system_files += 1;
                 }
-                _ => items.push((data.to_item(&run.credentials), Origin::Data(data))),
+                _ => items.push((data.to_item(run.credentials()), Origin::Data(data))),
             }
         }
 
@@ -602,7 +570,7 @@ impl<'a> Reader<'a> {
         for address in trace.connections.iter() {
             add(Kind::Network, address.clone(), String::new());
         }
-        let environment = environments::of_step(self.source, &run.record, &run.steps[index]);
+        let environment = environments::of_step(self.source, &run.record, &run.steps()?[index]);
         let environment = if_available(environment)?.flatten().unwrap_or_default();
         for name in packages {
             let version = environment

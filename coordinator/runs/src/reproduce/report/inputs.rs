@@ -16,11 +16,12 @@ use dagmar_storage::trace::{
 };
 use dagmar_storage::tree::Tree;
 
+use crate::recorded_inputs::if_available;
+use crate::recorded_run::{RecordedRun, RecordedTask, Snapshots};
 use crate::reproduce::caveat::Caveat;
 use crate::reproduce::earlier_writes::possible_writes;
 use crate::reproduce::list;
 use crate::reproduce::outside::is_data;
-use crate::reproduce::recording::{RecordedTask, Recording, if_available};
 
 /// The start of the name of a state directory, which has Dagmar's own files.
 const STATE_DIR_PREFIX: &[u8] = b".dagmar";
@@ -31,11 +32,13 @@ const VIRTUAL_ENVIRONMENT_MARKER: &str = "pyvenv.cfg";
 /// Visits the steps of a reproduction in the order in which they started.
 pub(super) struct InputAudit<'a> {
     blobs: &'a dyn BlobSource,
-    old: &'a Recording,
+    old: &'a RecordedRun<'a>,
     /// Canonical. None on a cluster, whose coordinator cannot see the files of its workers.
     working_tree: Option<&'a Path>,
     is_in_place: bool,
     with_changes: bool,
+    /// Whether the original has a step without a complete trace.
+    has_untraced: bool,
     /// The paths that the original wrote, by the hashes that they got.
     original_writes: HashMap<Digest, Vec<&'a Path>>,
     /// The contents in the original's snapshots that its steps may have written.
@@ -46,7 +49,7 @@ pub(super) struct InputAudit<'a> {
     results: HashSet<&'a Path>,
     /// The paths that the steps so far have written.
     written: HashSet<&'a Path>,
-    snapshots: HashMap<Option<Digest>, Rc<Tree>>,
+    snapshots: Snapshots<'a>,
     shared: HashMap<Option<Digest>, Rc<SharedInputs>>,
     /// The shared inputs that have been checked, with those of the original.
     checked: HashSet<[Option<Digest>; 2]>,
@@ -78,12 +81,13 @@ enum Finding {
 impl<'a> InputAudit<'a> {
     pub fn new(
         blobs: &'a dyn BlobSource,
-        [old, new]: [&'a Recording; 2],
+        [old, new]: [&'a RecordedRun<'a>; 2],
         working_tree: Option<&'a Path>,
         with_changes: bool,
     ) -> Result<Self, Error> {
+        let originals = old.tasks()?;
         let mut original_writes = HashMap::<_, Vec<_>>::new();
-        for step in &old.steps {
+        for step in originals {
             let writes = step.trace.iter().flat_map(|trace| &trace.writes);
             let writes =
                 writes.filter_map(|write| Some((write.state.hash()?, write.path.as_path())));
@@ -95,25 +99,25 @@ impl<'a> InputAudit<'a> {
             }
         }
 
-        let results = old
-            .steps
+        let results = originals
             .iter()
-            .chain(&new.steps)
+            .chain(new.tasks()?)
             .flat_map(RecordedTask::written)
             .collect();
-        let is_in_place = new.record().context.code_snapshot.is_none();
+        let is_in_place = new.record.context.code_snapshot.is_none();
         Ok(InputAudit {
             blobs,
             old,
             working_tree,
             is_in_place,
             with_changes,
+            has_untraced: originals.iter().any(|step| step.complete_trace().is_none()),
             original_writes,
-            possible_writes: possible_writes(blobs, &old.record().context)?,
-            fresh_root: format!("live/{}/project", new.record().run_id).into(),
+            possible_writes: possible_writes(blobs, &old.record.context)?,
+            fresh_root: format!("live/{}/project", new.record.run_id).into(),
             results,
             written: HashSet::new(),
-            snapshots: HashMap::new(),
+            snapshots: old.snapshots(),
             shared: HashMap::new(),
             checked: HashSet::new(),
         })
@@ -200,7 +204,7 @@ impl<'a> InputAudit<'a> {
 
         let is_absent = *observed == Observation::State(FileState::Absent);
         if is_absent
-            && is_data(&self.old.record().context, path)
+            && is_data(&self.old.record.context, path)
             && baseline
                 .observations(path)
                 .any(|observation| content_hash(observation).is_some())
@@ -237,7 +241,7 @@ impl<'a> InputAudit<'a> {
             .ancestors()
             .find(|ancestor| ancestor.ends_with(&self.fresh_root))?;
         let meant = TracedPath::new(Path::new("/").join(path.as_path().strip_prefix(root).ok()?));
-        (is_data(&self.old.record().context, &meant) && meant.as_path().exists()).then_some(meant)
+        (is_data(&self.old.record.context, &meant) && meant.as_path().exists()).then_some(meant)
     }
 
     /// Without a trace of the original, only the snapshot shows what the step may find.
@@ -324,15 +328,7 @@ impl<'a> InputAudit<'a> {
             return Some(Finding::Contaminated);
         }
 
-        // What untraced steps have written shows only in its time.
-        let has_untraced = || {
-            self.old
-                .steps
-                .iter()
-                .any(|step| step.complete_trace().is_none())
-        };
-
-        let record = self.old.record();
+        let record = &self.old.record;
         let root = self.working_tree?;
         // What is left of the working tree here is the state directory.
         if path.starts_with(root) {
@@ -349,7 +345,8 @@ impl<'a> InputAudit<'a> {
         if modified < clock::system(first_submit_time) {
             None
         } else if modified <= clock::system(record.ended_at?) {
-            (has_untraced() && !is_in_virtual_environment(path)).then_some(Finding::Contaminated)
+            // What untraced steps have written shows only in its time.
+            (self.has_untraced && !is_in_virtual_environment(path)).then_some(Finding::Contaminated)
         } else {
             baseline.trace.is_none().then_some(Finding::Changed)
         }
@@ -372,19 +369,15 @@ impl<'a> InputAudit<'a> {
         new: &Trace,
     ) -> Result<Baseline<'a>, Error> {
         let trace = original.and_then(RecordedTask::complete_trace);
-        let root = original.map_or(self.old.last_snapshot(), |step| self.old.snapshot_of(step));
-        if !self.snapshots.contains_key(&root) {
-            let loaded = root
-                .map(|root| Tree::load_root(self.blobs, root))
-                .transpose();
-            self.snapshots
-                .insert(root, Rc::new(if_available(loaded)?.unwrap_or_default()));
-        }
+        let root = original.map_or(self.old.last_snapshot(), |step| {
+            self.old.snapshot_of(&step.node)
+        });
+        let snapshot = self.snapshots.get(root)?.unwrap_or_default();
 
         Ok(Baseline {
             trace,
             shared: self.shared(trace)?,
-            snapshot: self.snapshots[&root].clone(),
+            snapshot,
             was_repeated: original.is_some_and(|step| step.node.attempts.len() > 1),
             has_same_salt: trace.is_some_and(|trace| trace.key.salt == new.key.salt),
         })
@@ -395,7 +388,7 @@ impl<'a> InputAudit<'a> {
             return Ok(Rc::default());
         };
         if !self.shared.contains_key(&trace.shared_inputs) {
-            let loaded = if_available(trace.load_shared_inputs(self.blobs))?;
+            let loaded = if_available(trace.load_shared_inputs(self.blobs))?.unwrap_or_default();
             self.shared.insert(trace.shared_inputs, Rc::new(loaded));
         }
         Ok(self.shared[&trace.shared_inputs].clone())

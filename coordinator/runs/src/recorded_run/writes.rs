@@ -4,24 +4,22 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
-use dagmar_common::record::artifacts::artifacts_in;
 use dagmar_common::record::{NodeRecord, NodeStatus};
 use dagmar_common::time::WallTime;
-use dagmar_storage::BlobSource;
-use dagmar_storage::trace::{Doubt, FileState, Trace, TracedPath};
-use dagmar_storage::tree::{self, Entry, EntryKind};
+use dagmar_storage::trace::{Doubt, FileState, TracedPath};
+use dagmar_storage::tree::{Entry, EntryKind};
 
-use crate::archive::Archive;
+use super::{RecordedRun, working_directory};
 use crate::recorded_inputs::if_available;
-use crate::steps::{TaskIndex, for_each_step};
+use crate::steps::TaskIndex;
 
 #[derive(Debug, Default)]
-pub struct WrittenFiles {
+pub struct WriteIndex {
     /// The writes of each path, oldest first.
     by_path: BTreeMap<TracedPath, Vec<FileWrite>>,
 }
@@ -33,7 +31,7 @@ pub struct FileWrite {
     pub has_succeeded: bool,
     pub state: FileState,
     pub origin: WriteOrigin,
-    pub(super) period: RangeInclusive<WallTime>,
+    pub(crate) period: RangeInclusive<WallTime>,
 }
 
 #[derive(Debug)]
@@ -51,31 +49,30 @@ pub enum WriteOrigin {
     Update,
 }
 
-impl WrittenFiles {
-    /// Skips the listings and traces that are unavailable, as after an import without files.
-    pub fn of(archive: &Archive, blobs: &dyn BlobSource) -> Result<WrittenFiles, Error> {
-        let graph = archive.run_log()?.decode_graph()?;
-        let tasks = TaskIndex::new(&graph);
-        let mut files = WrittenFiles::default();
-        for_each_step(archive.entries(), |step| {
-            // The outputs of a composite repeat those of its steps.
-            if step.frame_count == 0 && !step.outputs.is_empty() {
-                files.add_traced(&step, blobs)?;
-                files.add_artifacts(&step, tasks.get(&step.path), blobs)?;
-            }
-            Ok(())
-        })?;
-        for writes in files.by_path.values_mut() {
-            writes.sort_by_key(|write| *write.period.end());
+pub(super) fn read(run: &RecordedRun<'_>) -> Result<WriteIndex, Error> {
+    let tasks = TaskIndex::new(&run.graph);
+    let mut index = WriteIndex::default();
+    run.for_each_step(|step| {
+        // The outputs of a composite repeat those of its steps.
+        if step.frame_count == 0 && !step.outputs.is_empty() {
+            index.add_traced(run, step)?;
+            index.add_artifacts(run, step, tasks.get(&step.path))?;
         }
-        Ok(files)
-    }
+        Ok(())
+    })?;
 
-    fn add_traced(&mut self, step: &NodeRecord, blobs: &dyn BlobSource) -> Result<(), Error> {
-        let Some(trace) = load_trace(step, blobs)? else {
+    for writes in index.by_path.values_mut() {
+        writes.sort_by_key(|write| *write.period.end());
+    }
+    Ok(index)
+}
+
+impl WriteIndex {
+    fn add_traced(&mut self, run: &RecordedRun<'_>, step: &NodeRecord) -> Result<(), Error> {
+        let Some(trace) = run.trace(step)? else {
             return Ok(());
         };
-        let stored = if_available(trace.load_written_files(blobs))?.unwrap_or_default();
+        let stored = if_available(trace.load_written_files(run.blobs))?.unwrap_or_default();
         for write in trace.writes {
             let origin = if trace
                 .doubts
@@ -96,17 +93,12 @@ impl WrittenFiles {
 
     fn add_artifacts(
         &mut self,
+        run: &RecordedRun<'_>,
         step: &NodeRecord,
         task: Option<&Task>,
-        blobs: &dyn BlobSource,
     ) -> Result<(), Error> {
-        let artifacts = artifacts_in(&step.outputs);
-        if artifacts.is_empty() {
-            return Ok(());
-        }
         let directory: Arc<Path> = task.map(working_directory).unwrap_or_default().into();
-        let tree = if_available(tree::overlay(blobs, &artifacts, Path::new("")))?;
-        for entry in tree.unwrap_or_default().into_entries() {
+        for entry in run.artifacts(step)? {
             let path = TracedPath::new(directory.join(&entry.path));
             let state = state_of(&entry);
             self.add(
@@ -137,7 +129,7 @@ impl WrittenFiles {
     }
 
     /// The states in which steps left a path. A write below it makes it a directory.
-    pub(super) fn states_at<'a>(
+    pub(crate) fn states_at<'a>(
         &'a self,
         path: &'a TracedPath,
     ) -> impl Iterator<Item = (&'a FileWrite, &'a FileState)> {
@@ -208,33 +200,12 @@ impl FileWrite {
 }
 
 /// When the last attempt of a step ran. A result from another run precedes all attempts.
-pub(super) fn period_of(step: &NodeRecord) -> RangeInclusive<WallTime> {
+pub(crate) fn period_of(step: &NodeRecord) -> RangeInclusive<WallTime> {
     step.attempts
         .last()
         .map_or(WallTime(0)..=WallTime(0), |last| {
             last.started_at..=WallTime(last.started_at.0.saturating_add_unsigned(last.duration.0))
         })
-}
-
-/// The working directory of a task, relative to the project unless it is absolute.
-pub(crate) fn working_directory(task: &Task) -> PathBuf {
-    without_dots(Path::new(
-        task.environment.working_dir.as_deref().unwrap_or_default(),
-    ))
-}
-
-pub(crate) fn without_dots(path: &Path) -> PathBuf {
-    let mut plain = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::CurDir => {}
-            Component::ParentDir if plain.file_name().is_some() => {
-                plain.pop();
-            }
-            other => plain.push(other),
-        }
-    }
-    plain
 }
 
 pub fn state_of(entry: &Entry) -> FileState {
@@ -247,12 +218,4 @@ pub fn state_of(entry: &Entry) -> FileState {
         EntryKind::Link(target) => FileState::Link(target.as_os_str().as_bytes().to_vec()),
         EntryKind::EmptyDir => FileState::Directory,
     }
-}
-
-/// None if the step was not traced, or its trace is unavailable.
-pub(super) fn load_trace(
-    step: &NodeRecord,
-    blobs: &dyn BlobSource,
-) -> Result<Option<Trace>, Error> {
-    Trace::named_in(&step.outputs).map_or(Ok(None), |blob| if_available(Trace::load(blobs, blob)))
 }

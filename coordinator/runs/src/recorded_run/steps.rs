@@ -1,0 +1,90 @@
+//! The records of all steps of a run, in memory.
+
+use std::cell::OnceCell;
+use std::collections::HashMap;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use dagmar_api::RunLogEntries;
+use dagmar_common::error::Error;
+use dagmar_common::graph::Graph;
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::{FrameRecord, NodeRecord, RunLogEntry, unfold};
+
+pub(crate) const STEPS_IN_MEMORY_MAX: usize = 250_000;
+
+/// In causal order. A composite directly follows its steps.
+pub(crate) struct Steps {
+    all: Vec<NodeRecord>,
+    by_path: OnceCell<HashMap<Arc<str>, usize>>,
+    by_parameter: OnceCell<HashMap<Arc<str>, Vec<usize>>>,
+}
+
+impl Steps {
+    /// None if there are too many.
+    pub(super) fn read(
+        graph: &Graph,
+        entries: RunLogEntries,
+        visit_frame: &mut dyn FnMut(FrameRecord),
+    ) -> Result<Option<Steps>, Error> {
+        struct TooMany;
+
+        let mut all = Vec::new();
+        for entry in entries {
+            let added = unfold(entry?, &mut |entry| {
+                match entry {
+                    RunLogEntry::Node(_) if all.len() == STEPS_IN_MEMORY_MAX => {
+                        return Err(TooMany);
+                    }
+                    RunLogEntry::Node(step) => all.push(step),
+                    RunLogEntry::Frame(frame) => visit_frame(frame),
+                    RunLogEntry::Repeated(_) => {}
+                }
+                Ok(())
+            });
+            if added.is_err() {
+                return Ok(None);
+            }
+        }
+
+        all.sort_by_cached_key(|step| (graph.causal_position(&step.path), step.end_index));
+        Ok(Some(Steps {
+            all,
+            by_path: OnceCell::new(),
+            by_parameter: OnceCell::new(),
+        }))
+    }
+
+    /// The step at a dot path.
+    pub fn at(&self, path: &str) -> Option<&NodeRecord> {
+        let by_path = self.by_path.get_or_init(|| {
+            let paths = self.all.iter().map(|step| step.path.clone());
+            paths.zip(0..).collect()
+        });
+        by_path.get(path).map(|index| &self.all[*index])
+    }
+
+    /// The indices of the steps that have returned a parameter, in order.
+    pub fn returning(&self, parameter: &str) -> &[usize] {
+        let by_parameter = self.by_parameter.get_or_init(|| {
+            let mut by_parameter = HashMap::<_, Vec<usize>>::new();
+            for (index, step) in self.all.iter().enumerate() {
+                for (key, _) in &step.outputs {
+                    if OutputKind::Parameter.matches(key) {
+                        by_parameter.entry(key.clone()).or_default().push(index);
+                    }
+                }
+            }
+            by_parameter
+        });
+        by_parameter.get(parameter).map_or(&[][..], Vec::as_slice)
+    }
+}
+
+impl Deref for Steps {
+    type Target = [NodeRecord];
+
+    fn deref(&self) -> &[NodeRecord] {
+        &self.all
+    }
+}

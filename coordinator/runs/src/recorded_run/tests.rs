@@ -1,0 +1,132 @@
+//! What all operations see of a run: the order of its steps, the places of their files, its size.
+
+use std::sync::Arc;
+
+use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::graph::{
+    self, EdgeKind, Function, NodeKind, SectionBuilder, Shell, TaskCommand,
+};
+use dagmar_common::ids::TaskNo;
+use dagmar_common::limits::FOLDED_FRAMES_MAX;
+use dagmar_common::record::{NodeStatus, RepeatedFrames, RunLogEntry};
+use dagmar_storage::NoBlobs;
+
+use super::*;
+use crate::ArchiveDirectory;
+use crate::testing::{history_dir, node, run_log_of};
+
+/// Steps that are declared in this order and run in the opposite one: each needs the next.
+pub fn chain(names: &[&str], working_dir: Option<&str>) -> Graph {
+    let mut section = SectionBuilder::default();
+    let mut dependent = None;
+    for name in names {
+        let step = section.node(name, NodeKind::Task(TaskNo(0)), true);
+        if let Some(dependent) = dependent {
+            section.edge(step, EdgeKind::Needs, dependent);
+        }
+        dependent = Some(step);
+    }
+
+    let mut task = Task {
+        function: Function::Process(TaskCommand::Script {
+            text: "true".into(),
+            shell: Shell::Sh,
+        }),
+        ..Task::default()
+    };
+    task.environment.working_dir = working_dir.map(str::to_owned);
+    let graph = Graph {
+        name: "chain".into(),
+        tasks: vec![task],
+        sections: vec![section.finish()],
+        ..Graph::default()
+    };
+    graph.finish()
+}
+
+fn run_log(graph: &Graph, entries: Vec<RunLogEntry>) -> RunLog {
+    RunLog {
+        graph: graph::encode(graph).into(),
+        ..run_log_of(entries)
+    }
+}
+
+pub fn run_of(graph: &Graph, steps: Vec<NodeRecord>) -> RecordedRun<'static> {
+    let entries = steps.into_iter().map(RunLogEntry::Node).collect();
+    RecordedRun::load(&NoBlobs, run_log(graph, entries)).unwrap()
+}
+
+fn archived(run_log: RunLog) -> RecordedRun<'static> {
+    let dir = history_dir();
+    let history = Arc::new(ArchiveDirectory::at(dir.path()));
+    let archive = Archive::draft(history, run_log).unwrap();
+    RecordedRun::open(&NoBlobs, &archive).unwrap()
+}
+
+/// A result from `--use-cached`, which has no attempt, and has put the file `model`.
+fn reused(path: &str) -> NodeRecord {
+    let file = ArtifactFile {
+        path: "model".into(),
+        blob: Digest::of(path.as_bytes()),
+        size: 1,
+        is_executable: false,
+        is_stored: true,
+    };
+    let output = file.to_output();
+    NodeRecord {
+        outputs: vec![(output.key, output.value)],
+        ..node(path, NodeStatus::Succeeded)
+    }
+}
+
+#[test]
+fn tasks_without_attempts_are_in_causal_order() {
+    let graph = chain(&["fit", "load"], None);
+    let run = run_of(&graph, vec![reused("fit"), reused("load")]);
+
+    let tasks = run.tasks().unwrap();
+    let paths = Vec::from_iter(tasks.iter().map(|task| &*task.node.path));
+    assert_eq!(paths, ["load", "fit"]);
+}
+
+#[test]
+fn the_files_of_a_step_have_the_paths_that_a_trace_would_have() {
+    let graph = chain(&["fit"], Some("./jobs/../out"));
+    let run = run_of(&graph, vec![reused("fit")]);
+    assert_eq!(run.directory_of("fit"), Path::new("out"));
+
+    let task = &run.tasks().unwrap()[0];
+    assert_eq!(Vec::from_iter(task.written()), [Path::new("out/model")]);
+    let writes = run.writes().unwrap().last_writes(|_| true);
+    assert_eq!(writes[0].0.as_path(), Path::new("out/model"));
+}
+
+#[test]
+fn a_run_that_is_too_large_for_memory_can_be_streamed() {
+    let entry_count = STEPS_IN_MEMORY_MAX as u32 / FOLDED_FRAMES_MAX + 1;
+    let folded = |number: u32| {
+        RunLogEntry::Repeated(RepeatedFrames {
+            composite: "each".into(),
+            first_index: number * FOLDED_FRAMES_MAX,
+            count: FOLDED_FRAMES_MAX,
+            labels: Vec::new(),
+            status: NodeStatus::Succeeded,
+            nodes: vec![node("work", NodeStatus::Succeeded)],
+        })
+    };
+    let graph = chain(&["each"], None);
+    let large = || run_log(&graph, (0..entry_count).map(folded).collect());
+    let loaded = RecordedRun::load_if_small(&NoBlobs, large(), &mut drop).unwrap();
+    assert!(loaded.is_none());
+
+    let run = archived(large());
+    assert_eq!(run.steps().err().map(|error| error.code), Some(Code::Usage));
+    assert!(run.writes().is_ok());
+    let mut count = 0;
+    run.for_each_step(|_| {
+        count += 1;
+        Ok(())
+    })
+    .unwrap();
+    assert_eq!(count, entry_count * FOLDED_FRAMES_MAX);
+}
