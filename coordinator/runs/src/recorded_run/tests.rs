@@ -90,6 +90,22 @@ fn tasks_without_attempts_are_in_causal_order() {
 }
 
 #[test]
+fn of_writes_without_attempts_the_causally_last_one_counts() {
+    let graph = chain(&["tune", "fit"], None);
+    let run = archived(run_log(
+        &graph,
+        vec![
+            RunLogEntry::Node(reused("tune")),
+            RunLogEntry::Node(reused("fit")),
+        ],
+    ));
+
+    let writes = run.writes().unwrap().last_writes(|_| true);
+    let steps = Vec::from_iter(writes.iter().map(|(_, write)| &*write.step));
+    assert_eq!(steps, ["tune"]);
+}
+
+#[test]
 fn the_files_of_a_step_have_the_paths_that_a_trace_would_have() {
     let graph = chain(&["fit"], Some("./jobs/../out"));
     let run = run_of(&graph, vec![reused("fit")]);

@@ -18,6 +18,9 @@ use super::{RecordedRun, working_directory};
 use crate::recorded_inputs::if_available;
 use crate::steps::TaskIndex;
 
+/// The period of a result from another run. Only the graph orders such results.
+const BEFORE_ALL_ATTEMPTS: RangeInclusive<WallTime> = WallTime(0)..=WallTime(0);
+
 #[derive(Debug, Default)]
 pub struct WriteIndex {
     /// The writes of each path, oldest first.
@@ -62,7 +65,11 @@ pub(super) fn read(run: &RecordedRun<'_>) -> Result<WriteIndex, Error> {
     })?;
 
     for writes in index.by_path.values_mut() {
-        writes.sort_by_key(|write| *write.period.end());
+        writes.sort_by_cached_key(|write| {
+            let is_reused = write.period == BEFORE_ALL_ATTEMPTS;
+            let position = is_reused.then(|| run.graph.causal_position(&write.step));
+            (*write.period.end(), position)
+        });
     }
     Ok(index)
 }
@@ -199,13 +206,11 @@ impl FileWrite {
     }
 }
 
-/// When the last attempt of a step ran. A result from another run precedes all attempts.
+/// When the last attempt of a step ran.
 pub(crate) fn period_of(step: &NodeRecord) -> RangeInclusive<WallTime> {
-    step.attempts
-        .last()
-        .map_or(WallTime(0)..=WallTime(0), |last| {
-            last.started_at..=WallTime(last.started_at.0.saturating_add_unsigned(last.duration.0))
-        })
+    step.attempts.last().map_or(BEFORE_ALL_ATTEMPTS, |last| {
+        last.started_at..=WallTime(last.started_at.0.saturating_add_unsigned(last.duration.0))
+    })
 }
 
 pub fn state_of(entry: &Entry) -> FileState {
