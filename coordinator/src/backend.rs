@@ -23,8 +23,8 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch};
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
+use crate::blobs::{ClusterBlobs, RunStartGuard};
 use crate::free_space;
-use crate::grpc::blobs::{ClusterBlobs, RunStartGuard};
 use crate::history::ClusterHistory;
 use crate::live_runs::LiveRuns;
 use crate::pipelines::template;

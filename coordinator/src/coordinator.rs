@@ -14,12 +14,12 @@ use dagmar_member::{Member, MemberConfig, SnapshotPolicy};
 use dagmar_replica::{ELECTION_TIMEOUT, ReplicaConfig};
 use dagmar_runs::logs::LogReader;
 
-use crate::background::leader_tasks::TaskQueue;
 use crate::background::run_sinks::{AlertDispatcher, RunSinks};
 use crate::live_runs::LiveRuns;
 use crate::raft::disk::DiskThread;
 use crate::raft::driver::{Driver, DriverError, DriverParts, SnapshotWriter};
 use crate::raft::handle::{DriverHandle, DriverInput};
+use crate::raft::leader_queues::TaskQueue;
 use crate::raft::open::OpenLog;
 use crate::raft::peers::{JoiningMember, PeerNetwork, Peers, Roster};
 use crate::raft::worker_transport::WorkerTransport;
@@ -189,7 +189,7 @@ fn drive<L: WorkerTransport>(
     member.set_state_limit(config.state_limit);
 
     let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
-    let alerts = AlertDispatcher::new(handle.clone(), config.run_sinks);
+    let alerts = Box::new(AlertDispatcher::new(handle.clone(), config.run_sinks));
     let peers = config.peers.map(|(roster, network, log)| {
         roster.set_cluster(owner.cluster);
         Peers::new(roster, network, handle.clone(), log, owner.cluster)

@@ -1,9 +1,27 @@
 //! The coordinator: the log, the driver and the services around the sans-I/O cores.
+//!
+//! A module uses only those that come after it in this table, which `tests/it/tidy/modules.rs`
+//! enforces (decision 0100):
+//!
+//! | layer | modules |
+//! |---|---|
+//! | process | `daemon` |
+//! | transport | `authorize`, `web`, `grpc` |
+//! | services of the cluster | `coordinator`, `monitoring`, `namespaces`, `restore`, `audit`, `auth` |
+//! | services of a namespace | `backend`, `pipelines`, `submit_yaml`, `background`, `live_runs` |
+//! | storage | `history`, `worker_logs`, `blobs` |
+//! | consensus | `raft` |
+//! | shared | `allowance`, `free_space`, `quarantine`, `refusals`, `run_records` |
+//!
+//! A module that must call upwards takes a closure, or defines a trait, as `raft::leader_queues` does.
 
+mod allowance;
 mod audit;
 pub mod auth;
+mod authorize;
 mod backend;
 pub mod background;
+pub mod blobs;
 mod coordinator;
 pub mod daemon;
 mod free_space;
@@ -15,6 +33,10 @@ mod namespaces;
 mod pipelines;
 pub mod quarantine;
 pub mod raft;
+mod refusals;
+pub mod restore;
+mod run_records;
+mod submit_yaml;
 pub mod web;
 pub mod worker_logs;
 

@@ -10,33 +10,31 @@ pub(crate) mod testing;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use crossbeam_channel::{Receiver, bounded, never};
 use dagmar_api::{RunLog, RunLogEntries};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::encode;
+use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
 use dagmar_common::namespace::Namespace;
+use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::watch::{RunProgress, select_steps};
-use dagmar_common::record::{RunLogEntry, RunRecord, RunSummary, display};
-use dagmar_common::step_path::format_step_path;
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, Payload, StagedPart};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
-use dagmar_coordinator_core::exceeded::{LimitExceeded, NamespaceLimit};
 use dagmar_coordinator_core::query::{RunView, RunningTrials};
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 use dagmar_runs::logs::LogReader;
 pub use interrupted::InterruptedRuns;
 
-use crate::grpc::memory;
+use crate::allowance;
 use crate::raft::handle::{
     DriverHandle, DriverStopped, HoldGuard, NamespaceHandle, PROPOSAL_ATTEMPTS_MAX, Subscription,
     WatchFilter,
 };
+use crate::refusals::{check_reply, leader_changed_error, no_such_run, refusal_error};
+use crate::run_records::{record_and_graph, summary};
 
 /// Run log entries buffered for a reader.
 const ENTRIES_MAX: usize = 256;
@@ -248,7 +246,7 @@ pub(crate) fn run_log_of(
         .iter()
         .map(|section| u64::from(section.len()))
         .sum();
-    memory::before_loading(nodes * ENCODED_NODE_BYTES)?;
+    allowance::before_loading(nodes * ENCODED_NODE_BYTES)?;
 
     let (record, graph) = record_and_graph(&view.with_running(&running_trials));
     let parameters = record
@@ -256,7 +254,7 @@ pub(crate) fn run_log_of(
         .iter()
         .chain(&record.final_parameters);
     let parameter_bytes: usize = parameters.map(|(_, value)| value.raw_json().len()).sum();
-    memory::after_loading((graph.len() + parameter_bytes) as u64)?;
+    allowance::after_loading((graph.len() + parameter_bytes) as u64)?;
 
     let entries = stream_entries(state, running_trials, run.clone(), hold)?;
     Ok(RunLog {
@@ -264,18 +262,6 @@ pub(crate) fn run_log_of(
         graph,
         entries,
     })
-}
-
-pub(crate) fn record_and_graph(view: &RunView<'_>) -> (RunRecord, Bytes) {
-    let graph = Bytes::from(encode(view.graph()));
-    // The state does not hash a graph again when a step has extended it.
-    (
-        RunRecord {
-            graph: Digest::of(&graph),
-            ..view.record()
-        },
-        graph,
-    )
 }
 
 /// Reads the entries of one run from a copied state, on a thread that ends with them or with their
@@ -310,13 +296,6 @@ fn stream_entries(
     Ok(Box::new(receiver.into_iter()))
 }
 
-pub(crate) fn summary(view: &RunView<'_>) -> RunSummary {
-    let record = record_without_parameters(view);
-    // The same name as in the archive.
-    let name = Some(record.context.pipeline()).filter(|name| !name.is_empty());
-    RunSummary::of(&record, name.unwrap_or(&view.graph().name))
-}
-
 /// The nested maps that the progress of a run includes.
 const NESTED_MAPS_MAX: usize = 5;
 
@@ -337,120 +316,5 @@ pub(crate) fn progress_of(view: &RunView<'_>, max_steps: usize) -> RunProgress {
         steps,
         omitted_step_count,
         nested_maps,
-    }
-}
-
-/// The record without its parameters, which listings do not need.
-fn record_without_parameters(view: &RunView<'_>) -> RunRecord {
-    let mut record = view.record();
-    record.initial_parameters.clear();
-    record.final_parameters.clear();
-    record
-}
-
-/// Proposes a command, and returns when it is durable and applied.
-pub(crate) fn propose_durably(driver: &DriverHandle, command: &Command) -> Result<(), Error> {
-    check_reply(driver.propose_with_retries(command)?)
-}
-
-/// Fails if the command was dropped or refused.
-pub(crate) fn check_reply(reply: Reply) -> Result<(), Error> {
-    match reply {
-        Reply::Dropped => Err(leader_changed_error()),
-        Reply::Refused(refusal) => Err(refusal_error(refusal)),
-        Reply::Done | Reply::RetryLater | Reply::Submitted { .. } | Reply::Created(_) => Ok(()),
-    }
-}
-
-/// The error for a call interrupted by a change of leader. Clients retry it, and the new leader
-/// determines whether it took effect.
-pub(crate) fn leader_changed_error() -> Error {
-    Error::new(
-        Code::Unreachable,
-        "another coordinator has become the leader",
-    )
-    .with_help("try again")
-}
-
-pub(crate) fn no_such_run(run: &RunId) -> Error {
-    Error::new(Code::NotFound, format!("run {run} not found")).with_help("dagmar ls")
-}
-
-pub(crate) fn refusal_error(refusal: Refusal) -> Error {
-    match refusal {
-        Refusal::RunIdTaken { run } => {
-            Error::new(Code::RunIdTaken, format!("run id {run} is already in use"))
-                .with_help("choose another --run-id, or omit it")
-        }
-        Refusal::NoSuchRun { run } => no_such_run(&run),
-        Refusal::RunEnded { run, status } => {
-            let status = display::run_status_label(status);
-            Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
-                .with_help(format!("dagmar show {run}"))
-        }
-        Refusal::InvalidGraph { reason } => {
-            Error::new(Code::BadGraph, "the graph is invalid").with_detail(reason)
-        }
-        Refusal::InvalidParameters { reason } => {
-            Error::new(Code::BadPipeline, "the parameters are invalid").with_detail(reason)
-        }
-        Refusal::InvalidSteps { reason } => {
-            Error::new(Code::Internal, "cannot read the steps of the earlier run")
-                .with_detail(reason)
-        }
-        Refusal::StepNotRetryable { path, reason } => {
-            let path = format_step_path(&path);
-            let message = format!("cannot retry {path} while the run is in progress");
-            Error::new(Code::StillRunning, message)
-                .with_detail(reason)
-                .with_help("try again when the run has ended")
-        }
-        Refusal::NotAwaitingApproval => {
-            Error::new(Code::NotFound, "the step is no longer waiting for approval")
-        }
-        Refusal::Member(refusal) => crate::auth::members::refusal_error(refusal),
-        Refusal::NoSuchPool { name } => dagmar_common::pool::not_found(&name),
-        Refusal::Limit(exceeded) => limit_error(&exceeded),
-        Refusal::NotStaged | Refusal::StaleHistory => Error::new(
-            Code::Busy,
-            "too many concurrent submissions; try again later",
-        ),
-        Refusal::Namespace { namespace, reason } => {
-            crate::grpc::namespaces::refusal_error(&namespace, reason)
-        }
-        Refusal::UnsupportedByReplicas => Error::new(
-            Code::Newer,
-            "a coordinator in this cluster runs an older version",
-        )
-        .with_detail("that version does not support this request")
-        .with_help("upgrade all coordinators, then try again"),
-        Refusal::Pipeline(refusal) => crate::pipelines::refusal_error(refusal),
-        Refusal::RequestReused => Error::new(
-            Code::RequestReused,
-            "this request id was already used for a different request",
-        ),
-    }
-}
-
-fn limit_error(exceeded: &LimitExceeded) -> Error {
-    const RAISE_LIMIT: &str = "an operator can raise `--state-limit` on the coordinators";
-    const WAIT: &str = "wait until runs have ended, or cancel some";
-
-    let full = Error::new(Code::NamespaceFull, exceeded.to_string());
-    match exceeded.limit {
-        NamespaceLimit::Size { .. } => Error {
-            code: Code::BadPipeline,
-            ..full
-        }
-        .with_help("replace similar steps by a map, or split the run")
-        .with_help(RAISE_LIMIT),
-        NamespaceLimit::State { .. } => full.with_help(WAIT).with_help(RAISE_LIMIT),
-        NamespaceLimit::QueuedRuns(_) => full.with_help(WAIT),
-        NamespaceLimit::DueRuns(_) => full.with_help(
-            "dagmar pipeline ls    resume or remove the pipelines whose runs cannot start",
-        ),
-        NamespaceLimit::Requirements(_) => full.with_help(
-            "use fewer combinations of resources, labels, priority, pool, mutex and time_limit",
-        ),
     }
 }

@@ -1,5 +1,7 @@
 //! Task output from worker daemons: exact copies of their log segments, in a directory per worker.
 
+pub(crate) mod tombstones;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::Write;
@@ -21,7 +23,7 @@ use dagmar_storage::log_segments::{
     self, LogSegmentError, complete_chunks, segment_path, segments_in,
 };
 
-use crate::background::tombstones::{Tombstone, Tombstones};
+use self::tombstones::{Tombstone, Tombstones};
 
 /// The file that lists a worker's removed segments.
 const REMOVED_FILE: &str = "removed";

@@ -15,11 +15,13 @@ use dagmar_client::Client;
 use dagmar_client::connection::LocalToken;
 use dagmar_common::error::{Code, Error, describe_io_error, sanitize};
 use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
-use dagmar_coordinator::grpc::blobs::ClusterBlobs;
+use dagmar_coordinator::auth::signed_url::{UrlSigner, is_signed_url};
+use dagmar_coordinator::blobs::ClusterBlobs;
+use dagmar_coordinator::grpc::blobs::BlobGrpc;
 use dagmar_coordinator::grpc::overview::OverviewGrpc;
 use dagmar_coordinator::grpc::pools::PoolGrpc;
 use dagmar_coordinator::grpc::runs::RunGrpc;
-use dagmar_coordinator::web::{self, UiSource, UrlSigner};
+use dagmar_coordinator::web::{self, UiSource};
 use dagmar_daemon::clock;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
@@ -160,7 +162,8 @@ fn add_blobs(routes: Routes, catalog: &Path, runtime: &Handle) -> Result<Routes,
     if !catalog.is_dir() {
         return Ok(routes);
     }
-    Ok(routes.add_service(ClusterBlobs::open(catalog, None, runtime)?.server()))
+    let blobs = ClusterBlobs::open(catalog, None, runtime)?;
+    Ok(routes.add_service(BlobGrpc::server(blobs, None)))
 }
 
 fn run_routes(runs: Arc<dyn RunService>) -> Routes {
@@ -191,7 +194,7 @@ fn check_access(
     signer: &UrlSigner,
     request: &Request,
 ) -> Result<Option<Namespace>, Error> {
-    if web::is_signed_url(request.uri().path()) {
+    if is_signed_url(request.uri().path()) {
         let grant = signer.verify(request.uri(), clock::wall())?;
         return Namespace::from_field(&grant.namespace).map(Some);
     }

@@ -11,7 +11,6 @@ use dagmar_daemon::{clock, spawn_thread};
 use tokio::runtime::Handle;
 
 use super::segments::{AuditSegmentName, AuditSegments};
-use crate::live_runs::propose_durably;
 use crate::raft::handle::DriverHandle;
 use crate::raft::peers::{LeaderLocation, Roster};
 
@@ -96,7 +95,8 @@ impl AuditArchiver {
             } else if records.len() < SEGMENT_RECORDS {
                 *open = Some(OpenSegment { name, records });
             }
-            propose_durably(&self.driver, &Command::AuditStored { position })?;
+            self.driver
+                .propose_durably(&Command::AuditStored { position })?;
         }
         Ok(())
     }

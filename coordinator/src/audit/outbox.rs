@@ -18,7 +18,6 @@ use tokio::time::{sleep, timeout};
 
 use super::refusal_limiter::RefusalLimiter;
 use super::segments;
-use crate::live_runs::propose_durably;
 use crate::raft::handle::DriverHandle;
 use crate::raft::peers::{LeaderLocation, PeerNetwork, Roster};
 
@@ -146,7 +145,7 @@ async fn deliver(
         .map(|(roster, network)| (roster.leader(), network))
     {
         None | Some((LeaderLocation::Local, _)) => {
-            block_in_place(|| propose_durably(driver, &Command::Audit(records.to_vec())))
+            block_in_place(|| driver.propose_durably(&Command::Audit(records.to_vec())))
         }
         Some((LeaderLocation::Remote(address), network)) => {
             let mut leader = AuditServiceClient::new(network.forwarding_channel(&address).await?);

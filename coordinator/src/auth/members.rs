@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::member::{Grants, MemberId, MemberName, Role, TokenId};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::members::{
-    Invitation, MemberChange, MemberKind, MemberRefusal, NewToken, ROWS_PER_NAMESPACE_MAX,
-    SsoSubject, TOKENS_PER_MEMBER_MAX,
+    Invitation, MemberChange, MemberKind, NewToken, SsoSubject,
 };
 use dagmar_daemon::{clock, user};
 use tokio::sync::{Notify, oneshot, watch};
@@ -18,11 +17,12 @@ use super::authority::{CertificateAuthority, check_client_name, key_id};
 use super::caller::{Caller, Identity};
 use super::credential::Credential;
 use super::random_id;
-use super::view::AccessView;
-use crate::grpc::forward::LEADER_TIMEOUT;
-use crate::live_runs::propose_durably;
+use crate::raft::access_view::AccessView;
 use crate::raft::audit_scope::AuditScope;
-use crate::raft::handle::{Consistency, DriverHandle, DriverInput, Proposal, StateRead};
+use crate::raft::handle::{
+    Consistency, DriverHandle, DriverInput, LEADER_TIMEOUT, Proposal, StateRead,
+};
+use crate::refusals::member_error;
 
 /// The methods that change something block, and work only on the leader.
 pub struct Members {
@@ -109,7 +109,8 @@ impl Members {
         if let Some(namespace) = self.view().members.namespace_of(&change) {
             AuditScope::set_namespace(&namespace);
         }
-        propose_durably(&self.driver, &Command::Member(Box::new(change)))
+        self.driver
+            .propose_durably(&Command::Member(Box::new(change)))
     }
 
     pub fn invite(&self, invitation: Invitation) -> Result<IssuedToken, Error> {
@@ -172,7 +173,7 @@ impl Members {
             .view()
             .members
             .valid_token(id)
-            .map_err(refusal_error)?
+            .map_err(member_error)?
             .1
             .name
             .clone();
@@ -199,7 +200,7 @@ impl Members {
         }
         AuditScope::add_detail("token_id", token);
         AuditScope::add_detail("key_id", format!("{:032x}", key.0));
-        let member = table.check_redemption(token, key).map_err(refusal_error)?;
+        let member = table.check_redemption(token, key).map_err(member_error)?;
         self.change(MemberChange::Redeem { token, key })?;
         let (role, name) = match member.kind {
             MemberKind::Fleet(_) => (Role::Worker, format!("{:032x}", key.0)),
@@ -243,7 +244,7 @@ impl Members {
 
     /// Gives the holder of an external CA's certificate a row, which reserves its name and lets
     /// admins list it. Does not block: if this fails, the holder's next call tries again.
-    pub(super) fn register_if_external(&self, identity: &Identity) {
+    pub(crate) fn register_if_external(&self, identity: &Identity) {
         if identity.id.is_none()
             && identity.credential.is_revocable()
             && (self.is_leader)()
@@ -279,81 +280,4 @@ pub(crate) fn new_token(lifetime: Span) -> Result<NewToken, Error> {
         id: TokenId(random_id()?),
         expires_at: clock::wall().plus(lifetime),
     })
-}
-
-pub(crate) fn refusal_error(refusal: MemberRefusal) -> Error {
-    let invalid = |message: &str| {
-        Error::new(Code::Forbidden, message)
-            .with_help("ask an admin for a new token from `dagmar token create`")
-    };
-    let usage = |message: String| Error::new(Code::Usage, message);
-    match refusal {
-        MemberRefusal::UnknownCredential => invalid(
-            "this cluster no longer knows your credentials",
-        )
-        .with_detail("their member was removed, or the cluster was restored from an older backup"),
-        MemberRefusal::CallerRevoked => invalid("you were removed from this cluster"),
-        MemberRefusal::TokenRevoked => invalid("the token was revoked"),
-        MemberRefusal::RolesChanged => Error::new(
-            Code::Forbidden,
-            "you lost a role while this request was being served",
-        )
-        .with_help("try again, if your remaining roles allow it"),
-        MemberRefusal::TokenUsedUp => invalid("the token has already been used"),
-        MemberRefusal::NotFound(name) => Error::new(
-            Code::NotFound,
-            format!("member or token {} not found", sanitize(&name)),
-        )
-        .with_help("dagmar member ls")
-        .with_help("dagmar token ls"),
-        MemberRefusal::NameTaken(name) => usage(format!("a member named {name} already exists"))
-            .with_help("choose another name, or pass --reuse to give that member another token"),
-        MemberRefusal::NameConflict(name) => Error::new(
-            Code::Forbidden,
-            format!("the name {name} belongs to another member"),
-        )
-        .with_help(format!(
-            "dagmar token revoke {name} && dagmar member rm {name}    as an admin, frees it"
-        )),
-        MemberRefusal::Revoked(name) => usage(format!("{name} is revoked")).with_help(format!(
-            "dagmar member rm {name}    frees the name for a new member"
-        )),
-        MemberRefusal::NotRevoked(name) => usage(format!("{name} still has access"))
-            .with_help(format!("dagmar token revoke {name}    revokes it first")),
-        MemberRefusal::LastRole(name) => usage(format!("{name} would have no role left"))
-            .with_help(format!("dagmar token revoke {name}    ends its access")),
-        MemberRefusal::Mismatch(name) => {
-            usage(format!("{name} has other roles or labels than this token"))
-                .with_detail(
-                    "a further token must state the member's highest role, and where it applies",
-                )
-                .with_help("dagmar member ls")
-        }
-        MemberRefusal::FixedRoles(name) => usage(format!("the roles of {name} cannot be changed"))
-            .with_help(
-                "for single sign-on, change the user's groups; for workers, create a new token",
-            ),
-        MemberRefusal::NotClusterAdmin => Error::new(
-            Code::Forbidden,
-            "this requires the role admin in the whole cluster",
-        )
-        .with_detail(
-            "the admin of a namespace cannot grant a role without --namespace, admit \
-                     workers, revoke members with roles elsewhere, or reuse or remove members \
-                     that others have created",
-        )
-        .with_help("ask an admin of the cluster"),
-        MemberRefusal::NotNamespaceAdmin(namespace) => {
-            let message = format!("namespace {namespace} does not exist, or you are not its admin");
-            Error::new(Code::Forbidden, message).with_help("dagmar namespace ls")
-        }
-        MemberRefusal::TooManyTokens(name) => usage(format!(
-            "{name} has reached the limit of {TOKENS_PER_MEMBER_MAX} tokens"
-        ))
-        .with_help("wait until some expire, and give new ones a shorter lifetime"),
-        MemberRefusal::NamespaceFull(namespace) => usage(format!(
-            "{namespace} has reached the limit of {ROWS_PER_NAMESPACE_MAX} members and tokens"
-        ))
-        .with_help("dagmar member rm NAME    removes a revoked member"),
-    }
 }

@@ -1,16 +1,15 @@
 //! Authentication and authorization: the certificate authority, tokens, TLS, members and rules.
 
 pub mod authority;
-pub(crate) mod authorize;
 pub mod caller;
 pub mod credential;
-pub(crate) mod leases;
+pub(crate) mod identify;
 pub mod local_token;
 pub mod members;
 pub(crate) mod oidc;
 pub(crate) mod rules;
+pub mod signed_url;
 pub(crate) mod tls;
-pub mod view;
 
 use dagmar_common::error::{Code, Error};
 

@@ -20,8 +20,8 @@ use dagmar_storage::references::References;
 use dagmar_storage::{BLOB_RETENTION, BlobSource};
 
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
-use crate::background::tombstones::Tombstone;
 use crate::pipelines::template;
+use crate::worker_logs::tombstones::Tombstone;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The runs that are expired, or whose removals are applied, at a time.

@@ -25,8 +25,9 @@ use dagmar_evaluator::jobs::{
 };
 use dagmar_storage::BlobSource;
 
-use crate::live_runs::{refusal_error, stage};
+use crate::live_runs::stage;
 use crate::raft::handle::{DriverStopped, NamespaceHandle};
+use crate::refusals::refusal_error;
 
 /// The conditions of one run that share a job.
 const BATCH_CONDITIONS_MAX: usize = MAP_FRAMES_OPEN_MIN as usize;

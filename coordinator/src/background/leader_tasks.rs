@@ -1,11 +1,11 @@
-//! The work that the state machine leaves to the leader, and the threads that do it.
+//! The threads that do the work which the state machine leaves to the leader.
 
 use std::io;
 use std::sync::Arc;
 
-use dagmar_common::ids::RunNo;
 use dagmar_common::namespace::Namespace;
-use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
+use dagmar_common::record::RunRecord;
+use dagmar_coordinator_core::query::DecisionKind;
 use dagmar_storage::BlobSource;
 
 use super::child_runs::{ChildRuns, ChildStarter};
@@ -14,28 +14,7 @@ use super::run_sinks::RunSinks;
 use crate::history::ClusterHistory;
 use crate::history::archiver::Archiver;
 use crate::raft::handle::NamespaceHandle;
-
-/// The state keeps a task open until its result is in the log, and gives it to each new leader.
-#[derive(Clone)]
-pub enum LeaderTask {
-    Archive(RunNo),
-    Decide(Box<DecisionRequest>),
-}
-
-impl LeaderTask {
-    pub fn run(&self) -> RunNo {
-        match self {
-            LeaderTask::Archive(run) => *run,
-            LeaderTask::Decide(request) => request.run,
-        }
-    }
-}
-
-/// Takes tasks from the driver, which it must never make wait.
-pub trait TaskQueue: Send {
-    /// Fails if a thread cannot start.
-    fn enqueue(&mut self, namespace: &Namespace, task: LeaderTask) -> io::Result<()>;
-}
+use crate::raft::leader_queues::{LeaderTask, TaskQueue};
 
 /// The threads for the tasks of one namespace. They end when this is dropped.
 pub struct TaskThreads {
@@ -62,8 +41,10 @@ impl TaskThreads {
     }
 
     pub fn with_archiver(self, history: ClusterHistory, run_sinks: RunSinks) -> io::Result<Self> {
+        let archives = history.clone();
+        let deliver = move |record: &RunRecord| run_sinks.deliver(&archives, record);
         Ok(TaskThreads {
-            archiver: Some(Archiver::start(history, run_sinks)?),
+            archiver: Some(Archiver::start(history, deliver)?),
             ..self
         })
     }

@@ -23,12 +23,12 @@ use tokio::runtime::Runtime;
 use super::*;
 use crate::ClusterBackend;
 use crate::background::leader_tasks::TaskThreads;
-use crate::grpc::blobs::ClusterBlobs;
+use crate::blobs::ClusterBlobs;
 use crate::history::store::SegmentStore;
 use crate::history::{ClusterHistory, HistoryConfig};
 use crate::live_runs::testing::{stubs, submission};
 use crate::raft::backup::write_backup;
-use crate::raft::restore;
+use crate::restore;
 use crate::worker_logs::WorkerLogs;
 
 /// The transport of a coordinator without workers.

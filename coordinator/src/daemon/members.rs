@@ -9,21 +9,23 @@ use std::time::Duration;
 use axum::Router;
 use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
+use dagmar_daemon::clock;
 use dagmar_storage::SharedStore;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tonic::service::Routes;
 
-use super::{CoordinatorAction, CoordinatorArguments, log_error, open_log, recovery, spawn_error};
+use super::{CoordinatorAction, CoordinatorArguments, log_error, open_log, recovery};
 use crate::InitialLog;
 use crate::auth::authority::CertificateAuthority;
+use crate::background::spawn_error;
 use crate::grpc::forward::Forwarder;
 use crate::grpc::peers::PeerGrpc;
 use crate::raft::backup::Backups;
 use crate::raft::handle::{DriverHandle, DriverInput};
 use crate::raft::open::{OpenLog, SINGLE_REPLICA, random_u128};
 use crate::raft::peers::{
-    FailureCause, JoiningMember, LeaderLocation, PeerInput, PeerNetwork, Roster,
+    FailureCause, JoiningMember, LeaderLocation, PeerInput, PeerNetwork, Roster, is_leader,
     maintain_membership, read_storage_id, replica_id_of, storage_id,
 };
 use crate::raft::store::LocalLogStore;
@@ -83,8 +85,9 @@ impl ClusterMember {
         let log = data_dir.join("log");
         let instance_id =
             random_u128().map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+        let authority = authority.clone();
         let network = Arc::new(PeerNetwork::new(
-            authority.clone(),
+            move || authority.peer_certificate(clock::wall()),
             runtime.handle().clone(),
         ));
         let is_stopping = Arc::new(AtomicBool::new(false));
@@ -225,14 +228,6 @@ pub fn start_backups(
         .start()
         .map_err(|error| spawn_error(&error))?;
     Ok(backups)
-}
-
-pub fn is_leader(roster: Option<Arc<Roster>>) -> Box<dyn Fn() -> bool + Send + Sync> {
-    Box::new(move || {
-        roster
-            .as_ref()
-            .is_none_or(|roster| roster.leader() == LeaderLocation::Local)
-    })
 }
 
 /// Builds the member list for `coordinator join`. The new member is last, so it never bootstraps a

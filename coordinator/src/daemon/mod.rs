@@ -24,7 +24,6 @@ use dagmar_monitoring::Recorder;
 use dagmar_proto::DESCRIPTORS;
 use dagmar_storage::{SharedStore, files, ignore_if_empty, prerelease};
 use members::ClusterMember;
-pub(crate) use members::is_leader;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,34 +33,35 @@ use tonic::transport::Server;
 use crate::audit::archiver::AuditArchiver;
 use crate::audit::{self, AuditSegments, Outbox};
 use crate::auth::authority::CertificateAuthority;
-use crate::auth::authorize::Authorizer;
-use crate::auth::leases::restrict_workers;
 use crate::auth::local_token::PublishedToken;
 use crate::auth::members::Members;
 use crate::auth::oidc::IdentityProviders;
 use crate::auth::tls;
-use crate::background::leader_tasks::TaskQueue;
-use crate::background::retention::Sweeper;
+use crate::authorize::Authorizer;
+use crate::authorize::leased_namespaces::restrict_workers;
 use crate::background::run_sinks::{AlertMode, RunSinks};
+use crate::background::spawn_error;
+use crate::blobs::NamedStore;
 use crate::grpc::access::AccessGrpc;
 use crate::grpc::audit::AuditGrpc;
-use crate::grpc::blobs::NamedStore;
 use crate::grpc::cluster::ClusterGrpc;
-use crate::grpc::connections::{self, AcceptedConnection};
+use crate::grpc::connections::{self, AcceptedConnection, STREAMS_MAX};
 use crate::grpc::leases::{LeaseGrpc, worker_streams};
 use crate::grpc::login::LoginGrpc;
 use crate::grpc::memory::REQUEST_MEMORY_DEFAULT;
+use crate::grpc::namespace_routes;
 use crate::grpc::namespaces::NamespaceGrpc;
 use crate::grpc::worker::WorkerGrpc;
 use crate::grpc::worker_admin::WorkerAdminGrpc;
 use crate::live_runs::LiveRuns;
 use crate::monitoring::{self, Monitor, Subjects};
-use crate::namespaces::{ClusterResources, NamespaceRegistry};
+use crate::namespaces::{ClusterResources, NamespaceRegistry, Sweeper};
 use crate::quarantine::Quarantine;
 use crate::raft::backup::Backups;
 use crate::raft::handle::DriverHandle;
+use crate::raft::leader_queues::TaskQueue;
 use crate::raft::open::{OpenError, OpenLog};
-use crate::raft::peers::Roster;
+use crate::raft::peers::{Roster, is_leader};
 use crate::raft::store::LocalLogStore;
 use crate::worker_logs::WorkerLogs;
 use crate::{Coordinator, CoordinatorConfig, InitialLog, web};
@@ -76,8 +76,6 @@ const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A caller that does not respond to pings is disconnected.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Concurrent calls per connection.
-pub(crate) const STREAMS_MAX: u32 = 256;
 /// Threads for blocking work, started on demand: several times the quota of one client, so that
 /// the others are served while it uses all of that.
 const BLOCKING_THREADS_MAX: usize = 2_048;
@@ -348,8 +346,7 @@ impl<'a> Daemon<'a> {
         let advertised = arguments.advertise.as_ref();
         let external = external_address(advertised, self.address);
         let source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
-        let routes = namespaces
-            .routes()
+        let routes = namespace_routes::routes(&namespaces)
             .add_service(WorkerGrpc::server(
                 leases,
                 self.output.clone(),
@@ -704,12 +701,6 @@ fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
             )));
     }
     fs::set_permissions(data_dir, Permissions::from_mode(0o700)).map_err(to_error)
-}
-
-pub(crate) fn spawn_error(error: &io::Error) -> Error {
-    Error::new(Code::Busy, "cannot start threads")
-        .with_detail(error.to_string())
-        .with_help("stop other processes of this user, or raise `ulimit -u`")
 }
 
 /// Creates the private data directory, and returns its canonical path.

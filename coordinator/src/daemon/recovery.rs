@@ -13,12 +13,12 @@ use dagmar_daemon::clock;
 use dagmar_storage::{SharedStore, files};
 use tokio::runtime::Runtime;
 
-use super::spawn_error;
 use crate::auth::authority::CertificateAuthority;
+use crate::background::spawn_error;
 use crate::history::store::SegmentStore;
 use crate::raft::backup;
-use crate::raft::restore::{self, FinishedRuns, HistoryPositions, RestoreSummary};
 use crate::raft::store::LocalLogStore;
+use crate::restore::{self, FinishedRuns, HistoryPositions, RestoreSummary};
 
 /// The temporary name of a downloaded backup in the data directory.
 const DOWNLOADED_BACKUP_FILE: &str = "backup";

@@ -18,11 +18,12 @@ use dagmar_proto::v1::access_service_server::{AccessService, AccessServiceServer
 use dagmar_proto::v1::revoke_request::Target;
 use tonic::{Request, Response, Status};
 
-use super::handlers::{blocking, malformed_error};
+use super::handlers::blocking;
 use crate::auth::authority::{check_client_name, is_coordinator_name};
 use crate::auth::caller::Caller;
 use crate::auth::members::{Members, new_token};
 use crate::auth::random_id;
+use crate::refusals::malformed_error;
 
 /// The default and maximum lifetime of a join token.
 const JOIN_TOKEN_LIFETIME: Span = Span::from_secs(3_600);

@@ -15,7 +15,6 @@ use tonic::{Request, Response, Status};
 use super::handlers::{blocking, malformed_status};
 use crate::audit::segments::{self, AuditPage, AuditQuery, AuditSegments};
 use crate::auth::caller::Caller;
-use crate::live_runs::propose_durably;
 use crate::raft::handle::DriverHandle;
 
 const PAGE_SIZE_MAX: usize = 1_000;
@@ -96,7 +95,7 @@ impl AuditService for AuditGrpc {
         let records = segments::decode(&request.get_ref().segment);
         let records = records.map_err(|_| malformed_status(MalformedMessage("segment")))?;
         blocking(&self.driver, |driver| {
-            propose_durably(driver, &Command::Audit(records))
+            driver.propose_durably(&Command::Audit(records))
         })
         .await?;
         Ok(Response::new(v1::AppendAuditRecordsResponse {}))

@@ -20,13 +20,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 use super::watchdog::OpenCalls;
-use crate::auth::view::PublishedAccess;
 use crate::grpc::connection_limits::{ConnectionLimiter, ConnectionSlot};
+use crate::raft::access_view::PublishedAccess;
 
 /// Connections that wait for the server.
 const ACCEPT_BACKLOG: usize = 64;
 /// Concurrent connections, over all callers.
 const CONNECTIONS_MAX: usize = 10_000;
+/// Concurrent calls per connection.
+pub(crate) const STREAMS_MAX: u32 = 256;
 /// The deadline for the first byte and the whole handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The deadline for the first authenticated call.

@@ -21,6 +21,7 @@ use tower::{Service, ServiceExt};
 use crate::auth::caller::{Caller, ClientAddress};
 use crate::auth::credential::Credential;
 use crate::grpc::leader_streams::{LEADERLESS_TIMEOUT, end_when_leaderless};
+use crate::raft::handle::LEADER_TIMEOUT;
 use crate::raft::peers::{LeaderLocation, PeerNetwork, Roster};
 
 /// Identifies the caller of a forwarded call. Trusted only from other coordinators.
@@ -34,8 +35,6 @@ const BLOB_SERVICE: &str = "/dagmar.v1.BlobService/";
 const HOPS_HEADER: &str = "dagmar-hops";
 /// The second coordinator on the way may reach a leader that the first cannot.
 const HOPS_MAX: usize = 2;
-/// How long a call waits for a leader. An election takes one or two seconds.
-pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long without a leader, the call is routed through another coordinator.
 const DETOUR_DELAY: Duration = Duration::from_secs(2);

@@ -1,13 +1,16 @@
-//! What the handlers of all services share: blocking work, and errors for malformed requests.
+//! What the handlers of all services and their middleware share.
 
 use std::sync::Arc;
 
+use axum::extract::Request;
+use axum::http::header;
 use dagmar_common::error::{Code, Error};
 use dagmar_proto::convert::{MalformedMessage, to_status};
 use tonic::Status;
 
-use super::memory::Allowance;
+use crate::allowance::Allowance;
 use crate::raft::audit_scope::AuditScope;
+use crate::refusals::malformed_error;
 
 /// Runs `work` on the blocking pool.
 pub(crate) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'static>(
@@ -25,16 +28,12 @@ pub(crate) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'stati
     }
 }
 
-pub(crate) fn malformed_error(malformed: MalformedMessage) -> Error {
-    let error = Error::new(Code::Usage, malformed.to_string());
-    match malformed.0 {
-        "request_id" => error
-            .with_detail("the request id is an idempotency key of 16 random bytes")
-            .with_help("head -c 16 /dev/urandom | base64    generates a `requestId` for JSON"),
-        _ => error,
-    }
-}
-
 pub(super) fn malformed_status(malformed: MalformedMessage) -> Status {
     to_status(&malformed_error(malformed))
+}
+
+pub(crate) fn is_grpc(request: &Request) -> bool {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    content_type
+        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }

@@ -22,13 +22,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Status, Streaming};
 
-use super::handlers::malformed_error;
-use super::memory::{Allowance, Reservation};
+use crate::allowance::Allowance;
+use crate::allowance::pool::Reservation;
 use crate::audit::Outbox;
 use crate::audit::calls::record_error;
 use crate::auth::caller::Caller;
 use crate::raft::handle::DriverHandle;
 use crate::raft::worker_transport::WorkerTransport;
+use crate::refusals::malformed_error;
 
 /// Messages from all workers queued for the driver. Senders block beyond that.
 const INCOMING_MAX: usize = 4_096;

@@ -7,7 +7,7 @@ use dagmar_common::member::Role;
 use dagmar_common::namespace::{DESCRIPTION_BYTES_MAX, Namespace, NamespaceSettings, WEIGHT_MAX};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceRefusal, NamespaceSetting};
+use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceSetting};
 use dagmar_coordinator_core::query::NamespaceStatus;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::v1;
@@ -16,9 +16,10 @@ use tonic::{Request, Response, Status};
 
 use super::handlers::blocking;
 use crate::auth::caller::Caller;
-use crate::live_runs::{LiveRuns, check_reply};
+use crate::live_runs::LiveRuns;
 use crate::namespaces::NamespaceRegistry;
 use crate::raft::audit_scope::AuditScope;
+use crate::refusals::check_reply;
 
 pub struct NamespaceGrpc {
     live: Arc<LiveRuns>,
@@ -155,28 +156,5 @@ fn summary(role: Role, status: NamespaceStatus) -> v1::NamespaceSummary {
             queued_runs: status.queued_runs,
             waiting_steps: status.waiting_steps,
         }),
-    }
-}
-
-pub(crate) fn refusal_error(namespace: &Namespace, reason: NamespaceRefusal) -> Error {
-    let error = |code, problem: &str| Error::new(code, format!("namespace {namespace} {problem}"));
-    match reason {
-        NamespaceRefusal::Exists => error(Code::RunIdTaken, "already exists")
-            .with_help(format!("dagmar namespace set {namespace} --help")),
-        NamespaceRefusal::WasRemoved => error(
-            Code::RunIdTaken,
-            "was removed, and its name cannot be used again",
-        )
-        .with_detail("a new namespace would inherit whatever is still granted to this name")
-        .with_help("choose another name"),
-        NamespaceRefusal::NotFound => {
-            error(Code::NotFound, "not found").with_help("dagmar namespace ls")
-        }
-        NamespaceRefusal::IsDefault => error(Code::Usage, "cannot be removed")
-            .with_help("dagmar namespace set default --runs 0    keeps its runs from starting"),
-        NamespaceRefusal::NotEmpty => error(Code::StillRunning, "is not empty")
-            .with_detail("remove its runs and its deployed pipelines first")
-            .with_help(format!("dagmar ls --all --namespace {namespace}"))
-            .with_help(format!("dagmar pipeline ls --namespace {namespace}")),
     }
 }

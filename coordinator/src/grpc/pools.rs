@@ -12,7 +12,8 @@ use dagmar_proto::v1::pool_service_server::{PoolService, PoolServiceServer};
 use tonic::{Request, Response, Status};
 
 use super::handlers::blocking;
-use crate::live_runs::{LiveRuns, check_reply};
+use crate::live_runs::LiveRuns;
+use crate::refusals::check_reply;
 
 pub struct PoolGrpc {
     pools: Arc<dyn dagmar_api::PoolService>,

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::member::Role;
 
+use super::connections::STREAMS_MAX;
 use crate::auth::caller::Identity;
 
 /// Open streams per client; more are refused. A terminal that follows a run has two.
 const CLIENT_STREAMS_MAX: usize = 200;
 /// Other calls per client; more are refused. Equal to the limit of one connection.
-const CLIENT_CALLS_MAX: usize = crate::daemon::STREAMS_MAX as usize;
+const CLIENT_CALLS_MAX: usize = STREAMS_MAX as usize;
 /// Connections per client; more are soon closed, like unauthenticated ones.
 const CLIENT_CONNECTIONS_MAX: usize = 512;
 /// All three limits for a worker, which has a connection for every step that transfers files.

@@ -29,11 +29,14 @@ use dagmar_runs::logs::FRAGMENTS_MAX;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use super::handlers::{blocking, malformed_error, malformed_status};
-use super::memory::Allowance;
+use super::handlers::{blocking, malformed_status};
+use super::memory::allowance_of;
 use super::streams::{ResponseStream, relay, stream_blocking};
+use crate::allowance::Allowance;
 use crate::auth::caller::Caller;
-use crate::grpc::{submission_blobs, submit_yaml};
+use crate::grpc::submission_blobs;
+use crate::refusals::malformed_error;
+use crate::submit_yaml;
 
 /// Run log entries per message. Folded items count too, because a reader that needs only the graph
 /// waits for the first entries.
@@ -271,7 +274,7 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::ReadLogsRequest>,
     ) -> Result<Response<Self::ReadLogsStream>, Status> {
-        let allowance = Allowance::of(request.extensions());
+        let allowance = allowance_of(request.extensions());
         let request = request.into_inner();
         let query = LogQuery {
             path: parse_optional_path(&request.path)?.map(Into::into),

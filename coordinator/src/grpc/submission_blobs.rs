@@ -13,8 +13,9 @@ use dagmar_proto::footprint::{COPIES, RequestType};
 use dagmar_proto::v1;
 use prost::Message as _;
 
-use super::handlers::malformed_error;
-use super::memory::Allowance;
+use super::memory::allowance_of;
+use crate::allowance::Allowance;
+use crate::refusals::malformed_error;
 
 /// Replaces `blob` by the fields that it holds. Call it outside the async runtime.
 pub(super) fn resolve(
@@ -58,7 +59,7 @@ pub(super) fn resolve(
 
 /// Returns the bytes of a submission once the memory for it is reserved.
 fn read(runs: &dyn RunService, blob: Digest) -> Result<Bytes, Error> {
-    let allowance = Allowance::current().unwrap_or_else(|| Allowance::of(&Extensions::new()));
+    let allowance = Allowance::current().unwrap_or_else(|| allowance_of(&Extensions::new()));
     let read_error = |error| Error::storage("read", Path::new(&blob.to_string()), &error);
     let file = match runs.open_blobs(&[blob], &std::env::temp_dir()) {
         Err(error) if error.code == Code::NotFound => None,

@@ -19,8 +19,8 @@ use http_body::{Frame, SizeHint};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::handlers::is_grpc;
 use super::quotas::Permit;
-use crate::auth::authorize::is_grpc;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Responses leave in chunks of this size, so that a slow client shows progress in a large message.

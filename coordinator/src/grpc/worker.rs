@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::handlers::{blocking, malformed_status};
 use super::leases::{LeaseGrpc, LeaseResponses};
-use super::memory::Allowance;
+use super::memory::allowance_of;
 use crate::audit::Outbox;
 use crate::audit::calls::record_of;
 use crate::auth::caller::Caller;
@@ -60,7 +60,7 @@ impl WorkerService for WorkerGrpc {
     ) -> Result<Response<LeaseResponses>, Status> {
         let caller = Caller::of(request.extensions());
         let record = record_of(MethodRule::find(LEASE), request.extensions());
-        let allowance = Allowance::of(request.extensions());
+        let allowance = allowance_of(request.extensions());
         let responses = self.leases.lease(
             caller,
             allowance,

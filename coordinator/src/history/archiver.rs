@@ -12,8 +12,7 @@ use dagmar_runs::history::segment::HistorySegmentWriter;
 
 use super::backlog::{Batch, Progress};
 use super::{ClusterHistory, SEGMENT_BYTES, output};
-use crate::background::run_sinks::RunSinks;
-use crate::live_runs::{record_and_graph, summary};
+use crate::run_records::{record_and_graph, summary};
 
 /// Several, so that neither a huge run nor a slow upload holds up the other runs.
 const THREADS: usize = 4;
@@ -24,14 +23,19 @@ pub struct Archiver {
 }
 
 impl Archiver {
-    pub fn start(history: ClusterHistory, run_sinks: RunSinks) -> io::Result<Archiver> {
+    /// `on_archived` gets each run as soon as the history has it.
+    pub fn start(
+        history: ClusterHistory,
+        on_archived: impl Fn(&RunRecord) + Clone + Send + 'static,
+    ) -> io::Result<Archiver> {
         let archiver = Archiver { history };
         for _ in 0..THREADS {
             let history = archiver.history.clone();
-            let run_sinks = run_sinks.clone();
+            let on_archived = on_archived.clone();
             let work = move || {
                 while let Some(mut batch) = history.backlog().take() {
-                    if let Err(error) = isolated(|| archive_batch(&history, &run_sinks, &mut batch))
+                    if let Err(error) =
+                        isolated(|| archive_batch(&history, &on_archived, &mut batch))
                     {
                         tracing::error!(
                             runs = batch.len(),
@@ -62,7 +66,7 @@ impl Drop for Archiver {
 
 fn archive_batch(
     history: &ClusterHistory,
-    run_sinks: &RunSinks,
+    on_archived: &dyn Fn(&RunRecord),
     batch: &mut Batch,
 ) -> Result<(), Error> {
     let driver = history.driver();
@@ -70,7 +74,7 @@ fn archive_batch(
         .values()
         .any(|progress| *progress == Progress::Unwritten)
     {
-        write_batch(history, run_sinks, batch)
+        write_batch(history, on_archived, batch)
     } else {
         Ok(())
     };
@@ -99,7 +103,7 @@ fn archive_batch(
 
 fn write_batch(
     history: &ClusterHistory,
-    run_sinks: &RunSinks,
+    on_archived: &dyn Fn(&RunRecord),
     batch: &mut Batch,
 ) -> Result<(), Error> {
     let unwritten = batch
@@ -140,7 +144,7 @@ fn write_batch(
         history.append(writer, position)?;
         for (run, record) in added {
             batch.insert(run, Progress::Written);
-            run_sinks.deliver(history, &record);
+            on_archived(&record);
         }
     }
     Ok(())

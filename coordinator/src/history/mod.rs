@@ -42,7 +42,7 @@ use self::cache::BlockCache;
 use self::damage::DamagedSegments;
 use self::store::SegmentStore;
 use self::sync::Rounds;
-use crate::grpc::memory;
+use crate::allowance;
 use crate::raft::handle::NamespaceHandle;
 use crate::worker_logs::WorkerLogs;
 
@@ -380,7 +380,7 @@ impl RunHistory for ClusterHistory {
         let bytes = location.range.end - location.range.start;
         let segment = location.segment.clone();
         let read = Box::new(move |part: Range<u64>| {
-            memory::before_loading(part.end.saturating_sub(part.start))?;
+            allowance::before_loading(part.end.saturating_sub(part.start))?;
             history.read(&key, &location, part)
         });
         let packed = PackedArchive::open(name, bytes, read);
@@ -413,7 +413,7 @@ impl RunHistory for ClusterHistory {
     }
 
     fn reserve(&self, bytes: u64) -> Result<(), Error> {
-        memory::after_loading(bytes)
+        allowance::after_loading(bytes)
     }
 }
 

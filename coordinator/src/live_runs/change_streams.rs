@@ -15,7 +15,7 @@ use dagmar_daemon::panics::isolate;
 use dagmar_daemon::spawn_thread;
 use dagmar_runs::catch_up::{attempt_end, missed_changes};
 
-use crate::grpc::memory;
+use crate::allowance;
 use crate::live_runs::{LiveRuns, run_log_of};
 use crate::raft::handle::{HoldGuard, WatchFilter, WatchItem};
 
@@ -63,7 +63,7 @@ pub fn watch_after(
         detail,
         after,
         &run_log.record,
-        &memory::after_loading,
+        &allowance::after_loading,
     )?;
     let work = move || {
         if replayed

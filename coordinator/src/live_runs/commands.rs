@@ -26,11 +26,12 @@ use dagmar_runs::steps::RunScan;
 use super::explain::{self, Liveness, LockHolders};
 use crate::history::ClusterHistory;
 use crate::live_runs::{
-    LiveRuns, change_streams, check_reply, copied_run, leader_changed_error, log_streams,
-    no_such_run, progress_of, refusal_error, run_log_of, summary,
+    LiveRuns, change_streams, copied_run, log_streams, progress_of, run_log_of,
 };
 use crate::quarantine;
 use crate::raft::handle::PROPOSAL_ATTEMPTS_MAX;
+use crate::refusals::{check_reply, leader_changed_error, no_such_run, refusal_error};
+use crate::run_records::summary;
 
 /// How many pending approvals an error message lists.
 const LISTED_APPROVALS_MAX: usize = 5;

@@ -24,8 +24,9 @@ use dagmar_runs::logs::LogReader;
 use dagmar_runs::steps::scan;
 
 use super::explain::{self, Liveness};
-use crate::live_runs::{no_such_run, progress_of, run_log_of};
+use crate::live_runs::{progress_of, run_log_of};
 use crate::raft::{panic_context, replay};
+use crate::refusals::no_such_run;
 
 /// A replayed state that does not change.
 pub struct InterruptedRuns {

@@ -24,8 +24,9 @@ use dagmar_daemon::spawn_thread;
 use dagmar_runs::logs::{self, FRAGMENTS_MAX};
 use merge::LogMerger;
 
-use crate::live_runs::{LiveRuns, no_such_run};
+use crate::live_runs::LiveRuns;
 use crate::raft::handle::{HoldGuard, WatchItem};
+use crate::refusals::no_such_run;
 
 /// The poll interval for the output of running attempts. Polling reads the worker's segments, never
 /// the state.

@@ -12,8 +12,8 @@ use dagmar_common::namespace::Namespace;
 use dagmar_daemon::panics::isolated;
 
 use super::NamespaceRegistry;
-use crate::background::leader_tasks::{LeaderTask, TaskQueue};
-use crate::daemon::spawn_error;
+use crate::background::spawn_error;
+use crate::raft::leader_queues::{LeaderTask, TaskQueue};
 
 /// How often the thread looks for new namespaces, and retries what has failed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,13 +5,11 @@
 
 mod dispatcher;
 mod services;
+mod sweeper;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use axum::extract::{Extension, Request, State};
-use axum::response::{IntoResponse, Response};
-use axum::routing::any;
 use crossbeam_channel::Receiver;
 use dagmar_common::error::Error;
 use dagmar_common::namespace::Namespace;
@@ -21,18 +19,16 @@ use dagmar_coordinator_core::namespaces::{NamespaceChange, NamespaceRefusal};
 use dagmar_daemon::spawn_thread;
 use dagmar_runs::Retention as _;
 pub use services::{ClusterResources, NamespaceServices};
-use tonic::service::Routes;
-use tower::ServiceExt as _;
+pub use sweeper::Sweeper;
 
-use crate::background::leader_tasks::LeaderTask;
-use crate::grpc::handlers::blocking;
-use crate::grpc::namespaces::refusal_error;
-use crate::live_runs::check_reply;
 use crate::raft::handle::DriverHandle;
+use crate::raft::leader_queues::LeaderTask;
+use crate::refusals::{check_reply, namespace_error};
 
 type OpenNamespaces = BTreeMap<Namespace, Arc<NamespaceServices>>;
 
-/// Its methods block, except for [`opened`](Self::opened); call them outside the async runtime.
+/// Its methods block, except for [`opened`](Self::opened) and [`find`](Self::find); call them
+/// outside the async runtime.
 pub struct NamespaceRegistry {
     resources: ClusterResources,
     open: Mutex<OpenNamespaces>,
@@ -57,18 +53,6 @@ impl NamespaceRegistry {
         Ok(registry)
     }
 
-    /// Routes the calls of the services that each namespace has.
-    pub fn routes(self: &Arc<Self>) -> Routes {
-        let mut router = Routes::default().into_axum_router();
-        for service in services::SERVICE_NAMES {
-            router = router.route(
-                &format!("/{service}/{{*method}}"),
-                any(route).with_state(self.clone()),
-            );
-        }
-        router.into()
-    }
-
     pub fn opened(&self) -> OpenNamespaces {
         self.lock().clone()
     }
@@ -77,7 +61,7 @@ impl NamespaceRegistry {
     /// are left to [`delete_removed`](Self::delete_removed).
     pub fn remove(&self, namespace: &Namespace) -> Result<(), Error> {
         if namespace.is_default() {
-            return Err(refusal_error(namespace, NamespaceRefusal::IsDefault));
+            return Err(namespace_error(namespace, NamespaceRefusal::IsDefault));
         }
         let services = self.open_if_exists(namespace)?;
         let driver = self.driver().within(namespace);
@@ -86,7 +70,7 @@ impl NamespaceRegistry {
             if driver.read(|state| state.runs().next().is_some())?
                 || !services.history.is_empty()?
             {
-                return Err(refusal_error(namespace, NamespaceRefusal::NotEmpty));
+                return Err(namespace_error(namespace, NamespaceRefusal::NotEmpty));
             }
             let namespace = namespace.clone();
             let change = NamespaceChange::Remove;
@@ -147,13 +131,13 @@ impl NamespaceRegistry {
             .read(|state| state.namespaces().names().cloned().collect())?)
     }
 
-    fn open_if_exists(&self, namespace: &Namespace) -> Result<Arc<NamespaceServices>, Error> {
+    pub fn open_if_exists(&self, namespace: &Namespace) -> Result<Arc<NamespaceServices>, Error> {
         let name = namespace.clone();
         if self
             .driver()
             .read(move |state| state.namespaces().get(&name).is_none())?
         {
-            return Err(refusal_error(namespace, NamespaceRefusal::NotFound));
+            return Err(namespace_error(namespace, NamespaceRefusal::NotFound));
         }
         self.open(namespace)
     }
@@ -168,7 +152,7 @@ impl NamespaceRegistry {
         Ok(services)
     }
 
-    fn find(&self, namespace: &Namespace) -> Option<Arc<NamespaceServices>> {
+    pub fn find(&self, namespace: &Namespace) -> Option<Arc<NamespaceServices>> {
         self.lock().get(namespace).cloned()
     }
 
@@ -178,31 +162,5 @@ impl NamespaceRegistry {
 
     fn lock(&self) -> MutexGuard<'_, OpenNamespaces> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Passes a call to the namespace for which it was authorized.
-async fn route(
-    State(registry): State<Arc<NamespaceRegistry>>,
-    Extension(namespace): Extension<Namespace>,
-    request: Request,
-) -> Response {
-    let services = match registry.find(&namespace) {
-        Some(services) => Ok(services),
-        None => {
-            blocking(&registry, move |registry| {
-                registry.open_if_exists(&namespace)
-            })
-            .await
-        }
-    };
-    match services {
-        Ok(services) => services
-            .routes
-            .clone()
-            .oneshot(request)
-            .await
-            .into_response(),
-        Err(status) => status.into_http(),
     }
 }

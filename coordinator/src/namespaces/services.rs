@@ -3,52 +3,33 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use axum::Router;
-use axum::middleware::from_fn;
 use dagmar_api::RunService;
 use dagmar_common::error::Error;
 use dagmar_common::namespace::{Granted, Namespace};
-use dagmar_proto::v1;
 use dagmar_storage::bucket::{AllowedPrefixes, WatchedPrefix};
 use dagmar_storage::files;
 use tokio::runtime::Handle;
-use tonic::service::Routes;
 
 use crate::ClusterBackend;
 use crate::background::leader_tasks::TaskThreads;
 use crate::background::object_poller::ObjectPoller;
 use crate::background::run_sinks::RunSinks;
-use crate::daemon::{is_leader, spawn_error};
-use crate::grpc::blobs::{ClusterBlobs, NamedStore};
-use crate::grpc::memory::enter_allowance;
-use crate::grpc::overview::OverviewGrpc;
-use crate::grpc::pipelines::PipelineGrpc;
-use crate::grpc::pools::PoolGrpc;
-use crate::grpc::runs::RunGrpc;
+use crate::background::spawn_error;
+use crate::blobs::{ClusterBlobs, NamedStore};
 use crate::history::store::SegmentStore;
 use crate::history::{ClusterHistory, HistoryConfig};
 use crate::live_runs::LiveRuns;
 use crate::pipelines::{Launcher, Pipelines};
 use crate::raft::backup::Backups;
 use crate::raft::handle::NamespaceHandle;
-use crate::raft::peers::Roster;
+use crate::raft::peers::{Roster, is_leader};
 use crate::worker_logs::WorkerLogs;
 
 /// Finished runs are cached in addition to files, in 1/n of `--cache-size`.
 const HISTORY_CACHE_SHARE: u64 = 10;
-
-/// The gRPC services in [`NamespaceServices::routes`].
-pub(super) const SERVICE_NAMES: [&str; 7] = [
-    v1::run_service_server::SERVICE_NAME,
-    v1::diagram_service_server::SERVICE_NAME,
-    v1::step_service_server::SERVICE_NAME,
-    v1::overview_service_server::SERVICE_NAME,
-    v1::pipeline_service_server::SERVICE_NAME,
-    v1::pool_service_server::SERVICE_NAME,
-    v1::blob_service_server::SERVICE_NAME,
-];
 
 /// What the namespaces of a coordinator share, and from which each gets its part.
 pub struct ClusterResources {
@@ -71,7 +52,11 @@ pub struct NamespaceServices {
     pub backend: ClusterBackend,
     pub history: ClusterHistory,
     pub pipelines: Arc<Pipelines>,
-    pub(super) routes: Router,
+    pub runs: Arc<dyn RunService>,
+    pub live: LiveRuns,
+    pub blobs: ClusterBlobs,
+    /// Set by the transport at the first call, and kept here so that it goes with the namespace.
+    pub routes: OnceLock<Router>,
     pub(super) tasks: Mutex<TaskThreads>,
     _launcher: Launcher,
 }
@@ -136,20 +121,18 @@ impl ClusterResources {
             run_sinks.clone(),
         )
         .map_err(|error| spawn_error(&error))?;
-        let tasks = TaskThreads::new(
-            driver.clone(),
-            Arc::new(blobs.clone()),
-            Some(pipelines.clone()),
-        )
-        .with_archiver(history.clone(), run_sinks)
-        .map_err(|error| spawn_error(&error))?;
+        let tasks = TaskThreads::new(driver, Arc::new(blobs.clone()), Some(pipelines.clone()))
+            .with_archiver(history.clone(), run_sinks)
+            .map_err(|error| spawn_error(&error))?;
 
-        let routes = routes(runs, &backend, &pipelines, live, blobs.with_leases(driver));
         Ok(NamespaceServices {
             backend,
             history,
             pipelines,
-            routes,
+            runs,
+            live,
+            blobs,
+            routes: OnceLock::new(),
             tasks: tasks.into(),
             _launcher,
         })
@@ -194,28 +177,6 @@ impl ClusterResources {
             .filter_map(|prefix| prefix.to(namespace));
         AllowedPrefixes::Below(granted.cloned().collect())
     }
-}
-
-fn routes(
-    runs: Arc<dyn RunService>,
-    backend: &ClusterBackend,
-    pipelines: &Arc<Pipelines>,
-    live: LiveRuns,
-    blobs: ClusterBlobs,
-) -> Router {
-    Routes::new(RunGrpc::server(runs.clone()))
-        .add_service(RunGrpc::diagram_server(runs.clone()))
-        .add_service(RunGrpc::step_server(runs))
-        .add_service(OverviewGrpc::server(
-            backend.clone(),
-            Some(pipelines.clone()),
-        ))
-        .add_service(PipelineGrpc::server(pipelines.clone()))
-        .add_service(PoolGrpc::server(Arc::new(live)))
-        .add_service(blobs.server())
-        .prepare()
-        .into_axum_router()
-        .layer(from_fn(enter_allowance))
 }
 
 /// The shared store if there is one, which takes over the runs that ended without it.

@@ -16,7 +16,8 @@ use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
 
 use super::describe::{calendar_of, parse_range, partition_status};
-use super::{Pipelines, optional_request_id, refusal_error, start, template};
+use super::{Pipelines, optional_request_id, start, template};
+use crate::refusals::pipeline_error;
 
 const MAX_RUNS_DEFAULT: u32 = 3;
 const MAX_RUNS_MAX: u32 = 1_000;
@@ -164,7 +165,7 @@ impl Pipelines {
                 Some(describe(name, pipeline, pipeline.backfills.get(&id)?))
             })
         })?;
-        found.ok_or_else(|| refusal_error(PipelineRefusal::NoSuchBackfill(id)))
+        found.ok_or_else(|| pipeline_error(PipelineRefusal::NoSuchBackfill(id)))
     }
 }
 

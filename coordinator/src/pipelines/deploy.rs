@@ -20,9 +20,10 @@ use dagmar_evaluator::Evaluator;
 use dagmar_proto::convert::named_value;
 use dagmar_proto::v1;
 
-use super::{Pipelines, changes, lookup, optional_request_id, refusal_error, start, template};
-use crate::grpc::submit_yaml;
+use super::{Pipelines, changes, lookup, optional_request_id, start, template};
 use crate::live_runs::explain::undefined_pool_message;
+use crate::refusals::pipeline_error;
+use crate::submit_yaml;
 
 const DESCRIPTION_CHARS_MAX: usize = 500;
 /// The times of a new schedule that are checked for partitions without a run.
@@ -123,7 +124,7 @@ impl Pipelines {
                         .with_help(format!("dagmar pipeline show {name}"))
                 }),
             number => (pipeline.versions.get(&number))
-                .ok_or_else(|| refusal_error(PipelineRefusal::NoSuchVersion(number))),
+                .ok_or_else(|| pipeline_error(PipelineRefusal::NoSuchVersion(number))),
         }?;
         let new = template::load(&self.blobs, version.template, name, id)?;
         let old = self.load_replaced(name, &pipeline, &mut Vec::new())?;
@@ -198,7 +199,7 @@ impl Pipelines {
         let checked = activation.clone();
         let check =
             move |state: NamespaceView<'_>| state.deployments().check_activation(&name, &checked);
-        self.driver.read(check)?.map_err(refusal_error)?;
+        self.driver.read(check)?.map_err(pipeline_error)?;
         Ok(activation)
     }
 

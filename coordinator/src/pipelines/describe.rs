@@ -21,7 +21,8 @@ use dagmar_proto::v1;
 use dagmar_runs::overview::DeployedPipelines;
 use prost::Message as _;
 
-use super::{Pipelines, backfills, changes, refusal_error, template};
+use super::{Pipelines, backfills, changes, template};
+use crate::refusals::pipeline_error;
 
 const PAGE_SIZE_MAX: usize = 1_000;
 const RECENT_PARTITIONS: i32 = 31;
@@ -120,7 +121,7 @@ impl Pipelines {
         let pipeline = self.find(&request.name)?;
         let load = |number: u32| {
             let version = (pipeline.versions.get(&number))
-                .ok_or_else(|| refusal_error(PipelineRefusal::NoSuchVersion(number)))?;
+                .ok_or_else(|| pipeline_error(PipelineRefusal::NoSuchVersion(number)))?;
             template::load(&self.blobs, version.template, name, RequestId::default())
         };
 

@@ -17,7 +17,7 @@ use dagmar_api::{RunService, new_request_id};
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::RequestId;
-use dagmar_coordinator_core::deployment::{DeployedPipeline, PipelineChange, PipelineRefusal};
+use dagmar_coordinator_core::deployment::{DeployedPipeline, PipelineChange};
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_coordinator_core::query::NamespaceView;
 use dagmar_integrations::destinations::Destinations;
@@ -26,10 +26,9 @@ use launch_errors::LaunchErrors;
 pub use launcher::Launcher;
 
 use crate::background::object_poller::ObjectPoller;
-use crate::grpc::blobs::ClusterBlobs;
-use crate::grpc::handlers::malformed_error;
-use crate::live_runs::check_reply;
+use crate::blobs::ClusterBlobs;
 use crate::raft::handle::NamespaceHandle;
+use crate::refusals::{check_reply, malformed_error};
 
 pub struct Pipelines {
     pub driver: NamespaceHandle,
@@ -124,51 +123,5 @@ fn optional_request_id(bytes: &[u8]) -> Result<RequestId, Error> {
         new_request_id()
     } else {
         convert::request_id(bytes).map_err(malformed_error)
-    }
-}
-
-pub fn refusal_error(refusal: PipelineRefusal) -> Error {
-    match refusal {
-        PipelineRefusal::NotFound => Error::new(Code::NotFound, "the pipeline has been removed")
-            .with_help("dagmar pipeline ls"),
-        PipelineRefusal::ConcurrentChange => Error::new(
-            Code::Busy,
-            "another version of the pipeline was deployed meanwhile",
-        )
-        .with_help("try again"),
-        PipelineRefusal::NoSuchVersion(number) => Error::new(
-            Code::NotFound,
-            format!("the pipeline has no version {number}"),
-        )
-        .with_help("dagmar pipeline show NAME    lists the versions that are kept"),
-        PipelineRefusal::Cycle(names) => {
-            let message = format!("the triggers would form a cycle: {}", names.join(" -> "));
-            Error::new(Code::BadPipeline, message).with_help(
-                "remove an `on.success` or a `type: run` step from one of these pipelines",
-            )
-        }
-        PipelineRefusal::PeriodMismatch {
-            upstream,
-            downstream,
-        } => {
-            let message =
-                format!("{downstream} waits for {upstream}, whose partitions have another length");
-            Error::new(Code::BadPipeline, message)
-                .with_detail("a success counts for the same partition of the downstream pipeline")
-                .with_help("give both pipelines the same `every`")
-        }
-        PipelineRefusal::PeriodInUse => Error::new(
-            Code::StillRunning,
-            "cannot change the partitions while runs are pending",
-        )
-        .with_help("dagmar pipeline show NAME    lists the runs and backfills to wait for"),
-        PipelineRefusal::NoSuchBackfill(id) => {
-            Error::new(Code::NotFound, format!("backfill {id} not found"))
-                .with_help("dagmar backfill ls")
-        }
-        PipelineRefusal::BackfillEnded(id) => {
-            Error::new(Code::RunEnded, format!("backfill {id} has ended"))
-        }
-        PipelineRefusal::NotDue => Error::new(Code::Busy, "the run is not due now"),
     }
 }

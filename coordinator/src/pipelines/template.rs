@@ -19,7 +19,7 @@ use dagmar_runs::blobs::follow_snapshots;
 use dagmar_storage::references::References;
 use dagmar_storage::{BlobSource as _, regular_file};
 
-use crate::grpc::blobs::ClusterBlobs;
+use crate::blobs::ClusterBlobs;
 use crate::raft::handle::NamespaceHandle;
 
 const VERSION: u16 = 1;

@@ -18,15 +18,19 @@ use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_daemon::panics::{self, Panicked};
 use dagmar_replica::SnapshotMeta;
 
-use crate::auth::view::PublishedAccess;
 use crate::quarantine::Quarantine;
+use crate::raft::access_view::PublishedAccess;
 use crate::raft::audit_scope::AuditScope;
 use crate::raft::peers::PeerInput;
 use crate::raft::store::SnapshotStore;
+use crate::refusals::check_reply;
 
 /// The attempt limit for a command that a change of leader dropped, and for a submission whose
 /// staged parts another client consumed.
 pub(crate) const PROPOSAL_ATTEMPTS_MAX: u32 = 10;
+
+/// How long a call waits for a leader. An election takes one or two seconds.
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The poll interval for a submission whose graph is still being verified.
 const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -232,6 +236,12 @@ impl DriverHandle {
             }
         }
         Ok(Reply::Dropped)
+    }
+
+    /// Like [`propose_with_retries`](Self::propose_with_retries), but fails unless the command was
+    /// applied.
+    pub(crate) fn propose_durably(&self, command: &Command) -> Result<(), Error> {
+        check_reply(self.propose_with_retries(command)?)
     }
 
     /// Proposes many commands at once, in order, so that they share entries of the log.

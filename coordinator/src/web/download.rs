@@ -26,7 +26,7 @@ use dagmar_proto::{json, v1};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use tokio_stream::StreamExt as _;
 
-use super::signed_url::{self, ArtifactGrant, UrlSigner};
+use crate::auth::signed_url::{self, ArtifactGrant, UrlSigner};
 
 const PREFIX: &str = "/artifacts/";
 

@@ -3,7 +3,6 @@
 mod assets;
 mod download;
 mod service;
-mod signed_url;
 
 pub use assets::is_static_asset;
 use axum::Router;
@@ -18,9 +17,9 @@ use dagmar_proto::v1::web_service_server::WebServiceServer;
 pub use download::is_download;
 pub use service::UiSource;
 use service::WebGrpc;
-pub use signed_url::{ArtifactGrant, UrlSigner, is_signed_url};
 use tonic::body::Body;
 
+use crate::auth::signed_url::UrlSigner;
 use crate::grpc::memory::{admit_json, admit_messages};
 
 const METHOD_PREFIX: &str = "/dagmar.v1.";

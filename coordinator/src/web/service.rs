@@ -7,6 +7,7 @@ use dagmar_common::member::Role;
 use dagmar_common::namespace::{NAMESPACE_HEADER, Namespace};
 use dagmar_daemon::clock;
 use dagmar_proto::convert::{timestamp, to_status};
+use dagmar_proto::rules::MethodRule;
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
 use dagmar_proto::v1::web_service_client::WebServiceClient;
@@ -14,11 +15,11 @@ use dagmar_proto::v1::web_service_server::WebService;
 use tonic::{Request, Response, Status};
 
 use super::download::{call, file_name};
-use super::signed_url::{ArtifactGrant, UrlSigner};
 use super::{LOGIN_SERVICE, METHOD_PREFIX, UI_METHODS};
 use crate::auth::caller::Caller;
 use crate::auth::credential::Credential;
 use crate::auth::rules;
+use crate::auth::signed_url::{ArtifactGrant, UrlSigner};
 
 const CLUSTER_SERVICES: [&str; 5] = [
     "ClusterService/",
@@ -42,7 +43,7 @@ impl UiSource {
     /// The methods that work here for a caller.
     fn methods(&self, caller: &Caller, namespace: &Namespace) -> Vec<String> {
         let is_available = |method: &&str| {
-            let Some(rule) = rules::of(&format!("{METHOD_PREFIX}{method}")) else {
+            let Some(rule) = MethodRule::find(&format!("{METHOD_PREFIX}{method}")) else {
                 return false;
             };
             let needs_cluster = CLUSTER_SERVICES

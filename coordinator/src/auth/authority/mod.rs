@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use dagmar_client::connection::{
-    CertificateClaims, SERVER_NAME, authority_hash, write_private_file,
+    CertificateClaims, MemberCertificate, SERVER_NAME, authority_hash, write_private_file,
 };
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -162,6 +162,23 @@ impl CertificateAuthority {
         let key = PrivateKeyDer::try_from(key.serialize_der());
         let key = key.map_err(|reason| Error::new(Code::Internal, reason))?;
         Ok(ServerIdentity { chain, key })
+    }
+
+    /// A new certificate for this coordinator's calls to the others.
+    pub fn peer_certificate(&self, now: WallTime) -> Result<MemberCertificate, Error> {
+        let ServerIdentity { chain, key } = self.server_identity(now)?;
+        let claims = chain
+            .first()
+            .and_then(|leaf| CertificateClaims::from_der(leaf));
+        let unreadable =
+            || Error::new(Code::Internal, "cannot read this coordinator's certificate");
+        let claims = claims.ok_or_else(unreadable)?;
+        Ok(MemberCertificate {
+            addresses: None,
+            chain,
+            key,
+            claims,
+        })
     }
 }
 

@@ -13,7 +13,7 @@ use dagmar_coordinator_core::members::NewToken;
 
 use crate::auth::credential::Credential;
 use crate::auth::hex;
-use crate::web::UrlSigner;
+use crate::auth::signed_url::UrlSigner;
 
 /// The hash of the CA follows it.
 const JOIN_TOKEN_PREFIX: &str = "dagmar1";

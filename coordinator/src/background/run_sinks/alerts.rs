@@ -20,6 +20,7 @@ use dagmar_integrations::sinks::{RunSink, notifier};
 use super::RunSinks;
 use super::queues::{Delivery, QueueKey};
 use crate::raft::handle::DriverHandle;
+use crate::raft::leader_queues::AlertQueue;
 
 /// An alert that is older gets no further attempt after one has failed.
 const RETRY_AGE_MAX: Span = Span::from_secs(24 * 3_600);
@@ -103,23 +104,6 @@ impl AlertDispatcher {
             leading_term: Arc::default(),
             queued: 0,
         }
-    }
-
-    /// Queues what is new after an entry of this leader's own term, when the outbox is up to date.
-    pub fn on_applied(&mut self, term: Term, alerts: &Alerts) {
-        if self.leading_term.swap(term.0, Ordering::Relaxed) != term.0 {
-            self.queued = 0;
-        }
-        if alerts.last_number() > self.queued && !matches!(self.sinks.alerts, AlertMode::Disabled) {
-            for pending in alerts.pending_after(self.queued) {
-                self.dispatch(term, pending);
-            }
-            self.queued = alerts.last_number();
-        }
-    }
-
-    pub fn on_leadership_lost(&self) {
-        self.leading_term.store(0, Ordering::Relaxed);
     }
 
     fn dispatch(&mut self, term: Term, pending: PendingAlert) {
@@ -225,6 +209,24 @@ impl AlertDispatcher {
             AlertMode::Local(local) => drop(local.notices.send(text)),
             _ => tracing::warn!(alert = alert.id, "{text}"),
         }
+    }
+}
+
+impl AlertQueue for AlertDispatcher {
+    fn on_applied(&mut self, term: Term, alerts: &Alerts) {
+        if self.leading_term.swap(term.0, Ordering::Relaxed) != term.0 {
+            self.queued = 0;
+        }
+        if alerts.last_number() > self.queued && !matches!(self.sinks.alerts, AlertMode::Disabled) {
+            for pending in alerts.pending_after(self.queued) {
+                self.dispatch(term, pending);
+            }
+            self.queued = alerts.last_number();
+        }
+    }
+
+    fn on_leadership_lost(&self) {
+        self.leading_term.store(0, Ordering::Relaxed);
     }
 }
 

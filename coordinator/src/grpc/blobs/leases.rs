@@ -5,11 +5,11 @@ use dagmar_common::ids::{Fence, RunId};
 use dagmar_coordinator_core::State;
 use tokio::time::timeout;
 
-use super::ClusterBlobs;
+use super::BlobGrpc;
 use crate::auth::caller::Caller;
-use crate::grpc::forward::LEADER_TIMEOUT;
+use crate::raft::handle::LEADER_TIMEOUT;
 
-impl ClusterBlobs {
+impl BlobGrpc {
     /// The run of this namespace in which the caller holds the lease.
     pub(super) async fn leased_run(&self, caller: Caller, fence: Fence) -> Result<RunId, Error> {
         let not_held = || {

@@ -15,7 +15,8 @@ use futures_util::stream::try_unfold;
 use http_body_util::BodyExt as _;
 use tonic::Status;
 
-use super::{Allowance, busy_error};
+use super::allowance_of;
+use crate::allowance::{Allowance, busy_error};
 
 /// The flag for compression and the length, which precede a gRPC message.
 const HEADER_BYTES: usize = 5;
@@ -30,7 +31,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The middleware for all gRPC services. They decode a body whatever its content type.
 pub(crate) async fn admit_messages(request: Request, next: Next) -> Response {
     let request_type = RequestType::of_method(request.uri().path());
-    let allowance = Allowance::of(request.extensions());
+    let allowance = allowance_of(request.extensions());
     let refusal = Arc::new(OnceLock::new());
     let request = request.map(|body| {
         let messages = Messages {
@@ -51,7 +52,7 @@ pub(crate) async fn admit_messages(request: Request, next: Next) -> Response {
 
 /// Reads a request in JSON, and reserves the memory to transcode it.
 pub(crate) async fn admit_json(request: Request) -> Result<Request, Error> {
-    let allowance = Allowance::of(request.extensions());
+    let allowance = allowance_of(request.extensions());
     let (head, body) = request.into_parts();
     let json = read_body(body, allowance.clone()).await?;
 
@@ -63,7 +64,7 @@ pub(crate) async fn admit_json(request: Request) -> Result<Request, Error> {
 
 /// Reads a whole body of at most the size of a message.
 pub(crate) async fn read_body(body: Body, allowance: Allowance) -> Result<Bytes, Error> {
-    let limit = allowance.0.message_bytes_max;
+    let limit = allowance.message_bytes_max();
     let mut reader = BodyReader::new(body, allowance);
     let mut bytes = Vec::new();
     match reader.fill(&mut bytes, limit + 1).await {
@@ -138,19 +139,18 @@ impl BodyReader {
     fn count(&self, bytes: usize) -> Result<(), Error> {
         let has_room = self
             .allowance
-            .0
-            .buffers
+            .buffers()
             .try_grow_to(self.retained_bytes + bytes);
         if has_room { Ok(()) } else { Err(busy_error()) }
     }
 
     async fn refuse_oversized(&mut self) -> Error {
-        self.allowance.0.buffers.shrink_to(self.retained_bytes);
+        self.allowance.buffers().shrink_to(self.retained_bytes);
         let drain = async { while let Some(Ok(_)) = self.body.frame().await {} };
         // A stream may never end.
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
 
-        let limit = self.allowance.0.message_bytes_max >> 20;
+        let limit = self.allowance.message_bytes_max() >> 20;
         Error::new(
             Code::Usage,
             format!("the request is larger than the limit of {limit} MiB"),
@@ -205,10 +205,10 @@ impl Messages {
             allowance.hold(footprint).await?;
         }
 
-        if request_type.is_streamed && !allowance.0.is_permanent {
+        if request_type.is_streamed && !allowance.is_permanent() {
             self.reader.retained_bytes = self.reader.retained_bytes.max(framed.len());
         }
-        allowance.0.buffers.shrink_to(self.reader.retained_bytes);
+        allowance.buffers().shrink_to(self.reader.retained_bytes);
         Ok(Some(framed))
     }
 
@@ -227,7 +227,7 @@ impl Messages {
         };
 
         self.is_first = false;
-        if length > self.reader.allowance.0.message_bytes_max {
+        if length > self.reader.allowance.message_bytes_max() {
             return Err(self.reader.refuse_oversized().await.into());
         }
 

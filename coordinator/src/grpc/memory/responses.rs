@@ -10,8 +10,9 @@ use axum::response::Response;
 use dagmar_proto::convert::to_status;
 use http_body::{Frame, SizeHint};
 
-use super::Allowance;
-use crate::auth::authorize::is_grpc;
+use super::allowance_of;
+use crate::allowance::Allowance;
+use crate::grpc::handlers::is_grpc;
 use crate::grpc::watchdog::last_frame;
 
 /// A frame, and the next message or the one from which it was encoded.
@@ -19,10 +20,10 @@ const FRAME_COPIES: usize = 2;
 
 /// The middleware that keeps a call's allowance while its handler runs, and then with its response.
 pub(crate) async fn count_response(request: Request, next: Next) -> Response {
-    let allowance = Allowance::of(request.extensions());
+    let allowance = allowance_of(request.extensions());
     let is_grpc = is_grpc(&request);
     let response = next.run(request).await;
-    if allowance.0.is_permanent {
+    if allowance.is_permanent() {
         return response;
     }
 

@@ -23,12 +23,11 @@ use self::counters::EndCounters;
 use self::instruments::Instruments;
 pub use self::snapshotting::SnapshotWriter;
 use self::watchers::Watchers;
-use crate::auth::view::PublishedAccess;
-use crate::background::leader_tasks::{LeaderTask, TaskQueue};
-use crate::background::run_sinks::AlertDispatcher;
 use crate::quarantine::Quarantine;
+use crate::raft::access_view::PublishedAccess;
 use crate::raft::disk::DiskThread;
 use crate::raft::handle::{Consistency, DriverInput, StateRead, WatchFilter};
+use crate::raft::leader_queues::{AlertQueue, LeaderTask, TaskQueue};
 use crate::raft::peers::{FailureCause, PeerInput, Peers, ReceivedSnapshot};
 use crate::raft::worker_transport::WorkerTransport;
 
@@ -64,7 +63,7 @@ pub struct DriverParts<L> {
     pub disk: DiskThread,
     pub snapshots: SnapshotWriter,
     pub tasks: Box<dyn TaskQueue>,
-    pub alerts: AlertDispatcher,
+    pub alerts: Box<dyn AlertQueue>,
     pub quarantine: Quarantine,
     /// Whether to write nothing until the first command, with which a new log then starts.
     pub waits_for_first_command: bool,

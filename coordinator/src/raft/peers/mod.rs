@@ -252,3 +252,12 @@ impl PeerStream {
         }
     }
 }
+
+/// Tells whether this coordinator leads. Without a roster it is alone, and always does.
+pub fn is_leader(roster: Option<Arc<Roster>>) -> Box<dyn Fn() -> bool + Send + Sync> {
+    Box::new(move || {
+        roster
+            .as_ref()
+            .is_none_or(|roster| roster.leader() == LeaderLocation::Local)
+    })
+}

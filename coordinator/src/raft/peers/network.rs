@@ -5,12 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use dagmar_client::connection::{self, Address, CertificateClaims, MemberCertificate};
+use dagmar_client::connection::{self, Address, MemberCertificate};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::rule_level::LEVEL_MIN;
 use dagmar_common::time::WallTime;
-use dagmar_daemon::clock;
 use dagmar_member::StateHash;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
@@ -22,7 +21,6 @@ use tonic::transport::Channel;
 
 use super::FailureCause;
 use super::roster::{HandshakeError, MemberReport, PeerHandshake, Roster};
-use crate::auth::authority::CertificateAuthority;
 
 /// The interval between handshakes, before and after this member has a cluster.
 const HANDSHAKE_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
@@ -33,8 +31,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the report of a fatal error may delay the exit.
 const FAILURE_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Issues this coordinator's certificate for a new connection.
+type IssueCertificate = dyn Fn() -> Result<MemberCertificate, Error> + Send + Sync;
+
 pub struct PeerNetwork {
-    authority: Arc<CertificateAuthority>,
+    issue_certificate: Arc<IssueCertificate>,
     runtime: Handle,
     /// Connections by address and lane: lane 0 for short peer calls, the rest for forwarded calls.
     channels: Mutex<BTreeMap<(Address, usize), Channel>>,
@@ -43,9 +44,12 @@ pub struct PeerNetwork {
 }
 
 impl PeerNetwork {
-    pub fn new(authority: Arc<CertificateAuthority>, runtime: Handle) -> PeerNetwork {
+    pub fn new(
+        issue_certificate: impl Fn() -> Result<MemberCertificate, Error> + Send + Sync + 'static,
+        runtime: Handle,
+    ) -> PeerNetwork {
         PeerNetwork {
-            authority,
+            issue_certificate: Arc::new(issue_certificate),
             runtime,
             channels: Mutex::default(),
             forwarded: AtomicUsize::new(0),
@@ -87,23 +91,8 @@ impl PeerNetwork {
     pub fn dedicated_channel(&self, address: &Address) -> Result<Channel, Error> {
         // Connections are opened within the runtime.
         let _runtime = self.runtime.enter();
-        let authority = self.authority.clone();
-        connection::peer_channel(address, move || {
-            let identity = authority.server_identity(clock::wall())?;
-            let claims = identity
-                .chain
-                .first()
-                .and_then(|leaf| CertificateClaims::from_der(leaf));
-            let unreadable =
-                || Error::new(Code::Internal, "cannot read this coordinator's certificate");
-            let claims = claims.ok_or_else(unreadable)?;
-            Ok(MemberCertificate {
-                addresses: None,
-                chain: identity.chain,
-                key: identity.key,
-                claims,
-            })
-        })
+        let issue_certificate = self.issue_certificate.clone();
+        connection::peer_channel(address, move || issue_certificate())
     }
 
     /// Asks the leader to add this coordinator as a member. Call it outside the async runtime.

@@ -16,7 +16,7 @@ use dagmar_proto::v1;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use prost::Message;
 
-pub(super) const PREFIX: &str = "/files/";
+pub(crate) const PREFIX: &str = "/files/";
 const LIFETIME: Span = Span::from_secs(300);
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 

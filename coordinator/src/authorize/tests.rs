@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::auth::authority::CertificateAuthority;
 use crate::auth::members::new_token;
+use crate::auth::signed_url::ArtifactGrant;
 use crate::grpc::connection_limits::ConnectionLimiter;
 use crate::grpc::forward::describe_origin;
 use crate::raft::handle::{DriverHandle, DriverInput};
@@ -239,7 +240,7 @@ async fn a_signed_url_needs_no_credentials_but_ends_with_its_creator() {
     let url = |WallTime(created_at)| {
         let creator = Caller::of(&download).credential().to_string();
         let namespace = "ml".into();
-        let grant = web::ArtifactGrant {
+        let grant = ArtifactGrant {
             creator,
             created_at,
             namespace,

@@ -45,7 +45,7 @@ impl ClusterBlobs {
         })
     }
 
-    pub(super) async fn cache_entry(&self, key: Digest) -> Result<CacheEntry, Error> {
+    pub(crate) async fn cache_entry(&self, key: Digest) -> Result<CacheEntry, Error> {
         match self.shared_store() {
             Some(store) => read_entry(store, key).await,
             None => block_in_place(|| self.result_cache().read(key)),
@@ -53,7 +53,7 @@ impl ClusterBlobs {
     }
 
     /// In a shared store, one of two simultaneous additions to an entry can be lost.
-    pub(super) async fn add_cache_entries(
+    pub(crate) async fn add_cache_entries(
         &self,
         entries: Vec<(Digest, CacheEntry)>,
     ) -> Result<(), Error> {
@@ -67,7 +67,7 @@ impl ClusterBlobs {
     }
 
     /// The first coordinator that is asked gives its own salt to the shared store.
-    pub(super) async fn cache_salt(&self) -> Result<Salt, Error> {
+    pub(crate) async fn cache_salt(&self) -> Result<Salt, Error> {
         let own = || block_in_place(|| self.result_cache().salt());
         let Some(store) = self.shared_store() else {
             return own();

@@ -7,8 +7,7 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::Submission;
 use dagmar_storage::tree::Tree;
 
-use super::ClusterBlobs;
-use crate::grpc::checkpoints;
+use super::{ClusterBlobs, checkpoints};
 
 const MARKERS_DIR: &str = "kept";
 

@@ -13,8 +13,8 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 
+use super::NamespaceRegistry;
 use crate::history::OUTPUT_GRACE_PERIOD;
-use crate::namespaces::NamespaceRegistry;
 use crate::raft::peers::Roster;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);

@@ -1,5 +1,8 @@
 //! The middleware in front of all methods: authenticates the caller and checks its role.
 
+pub(crate) mod leased_namespaces;
+mod paths;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,17 +27,20 @@ use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::service::Routes;
 
-use super::caller::{Caller, ClientAddress};
-use super::credential::Credential;
-use super::members::Members;
-use super::rules;
-use super::view::AccessView;
 use crate::audit::{Outbox, calls};
+use crate::auth::caller::{Caller, ClientAddress};
+use crate::auth::credential::Credential;
+use crate::auth::identify::{holder_of, identify};
+use crate::auth::members::Members;
+use crate::auth::rules;
+use crate::auth::signed_url::is_signed_url;
 use crate::grpc::connections::ConnectionInfo;
 use crate::grpc::forward::{forwarded_address, forwarded_credential};
-use crate::grpc::memory::{Allowance, RequestMemory, count_response, read_body};
+use crate::grpc::handlers::is_grpc;
+use crate::grpc::memory::{RequestMemory, allowance_of, count_response, read_body};
 use crate::grpc::quotas::{Permit, QuotaKind, Quotas};
 use crate::grpc::watchdog::Watchdog;
+use crate::raft::access_view::AccessView;
 use crate::web;
 
 /// The headers in which a proxy names its client. They can only reduce what a caller may do.
@@ -58,18 +64,14 @@ struct Attempt {
 }
 
 impl Attempt {
-    fn identify(&self, view: &AccessView) -> Result<Caller, Error> {
-        view.identify(&self.credential, &self.namespace, clock::wall())
-    }
-
     fn check(&self, view: &AccessView) -> Result<Caller, Error> {
-        let caller = self.identify(view)?;
+        let caller = identify(view, &self.credential, &self.namespace, clock::wall())?;
         rules::check(self.rule, &caller, &self.namespace, view).map(|()| caller)
     }
 }
 
-/// Passes a request on with its [`Caller`], [`Namespace`], [`ClientAddress`] and [`Allowance`] in the
-/// extensions, or refuses it.
+/// Passes a request on with its [`Caller`], [`Namespace`], [`ClientAddress`] and
+/// [`Allowance`](crate::allowance::Allowance) in the extensions, or refuses it.
 async fn auth_middleware(
     State((authorizer, audit)): State<(Arc<Authorizer>, Outbox)>,
     mut request: Request,
@@ -117,7 +119,7 @@ async fn refuse(audit: &Outbox, request: Request, error: Error) -> Response {
         return response;
     }
 
-    let mut record = calls::record_of(rules::of(path), &head.extensions);
+    let mut record = calls::record_of(paths::rule_of(path), &head.extensions);
     if let (Ok(Ok(body)), Some(audited)) = (body, AuditedRequest::of_method(path))
         && !record.caller.is_empty()
     {
@@ -147,7 +149,7 @@ fn limit_body(request: Request) -> Request {
 /// tie up a handler or a connection to the leader.
 async fn serve_anonymous(request: Request, next: Next) -> Response {
     let (head, body) = limit_body(request).into_parts();
-    let body = read_body(body, Allowance::of(&head.extensions));
+    let body = read_body(body, allowance_of(&head.extensions));
     let error = match timeout(ANONYMOUS_REQUEST_TIMEOUT, body).await {
         Ok(Ok(body)) => return next.run(Request::from_parts(head, body.into())).await,
         Ok(Err(error)) if error.code == Code::Busy => error,
@@ -224,14 +226,14 @@ impl Authorizer {
     }
 
     fn name_refused_caller(&self, request: &mut Request, credential: &Credential) {
-        if let Some(holder) = self.members.view().holder_of(credential) {
+        if let Some(holder) = holder_of(&self.members.view(), credential) {
             request.extensions_mut().insert(holder);
         }
     }
 
     fn read_attempt(&self, request: &Request) -> Result<Attempt, Error> {
         let path = request.uri().path();
-        let Some(rule) = rules::of(path) else {
+        let Some(rule) = paths::rule_of(path) else {
             let version = env!("CARGO_PKG_VERSION");
             return Err(
                 Error::new(Code::Newer, format!("unknown method {}", sanitize(path)))
@@ -239,7 +241,7 @@ impl Authorizer {
             );
         };
 
-        let (credential, namespace) = if web::is_signed_url(path) {
+        let (credential, namespace) = if is_signed_url(path) {
             // Its creator's quota, roles and revocation apply, as for any other download.
             let grant = self
                 .members
@@ -312,7 +314,7 @@ impl Authorizer {
 
         // A coordinator that has just started may have missed revocations.
         let is_view_reliable = self.members.has_caught_up() || !attempt.credential.is_revocable();
-        let is_diagnostic = rules::is_diagnostic(attempt.rule);
+        let is_diagnostic = paths::is_diagnostic(attempt.rule);
         if decision.is_ok() && (is_view_reliable || is_diagnostic) {
             return decision;
         }
@@ -466,12 +468,6 @@ fn error_response(request: &Request, error: &Error) -> Response {
         _ => StatusCode::FORBIDDEN,
     };
     (status, error.report() + "\n").into_response()
-}
-
-pub(crate) fn is_grpc(request: &Request) -> bool {
-    let content_type = request.headers().get(header::CONTENT_TYPE);
-    content_type
-        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }
 
 #[cfg(test)]

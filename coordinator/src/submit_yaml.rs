@@ -15,10 +15,10 @@ use dagmar_proto::convert::submission;
 use dagmar_proto::convert::{named_value, submitted_context};
 use dagmar_proto::v1;
 use dagmar_storage::NoBlobs;
-
-use super::handlers::malformed_error;
-use super::memory;
 use prost::Message as _;
+
+use crate::allowance;
+use crate::refusals::malformed_error;
 
 /// What a submission is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,7 +88,7 @@ fn compile_with(
         .iter()
         .map(|(name, value)| named_value(name, value))
         .collect();
-    memory::after_compiling(&request)?;
+    allowance::after_compiling(&request)?;
     Ok(request)
 }
 

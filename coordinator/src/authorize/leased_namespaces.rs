@@ -12,9 +12,8 @@ use dagmar_proto::convert::to_status;
 use dagmar_proto::rules::{MethodRule, Scope};
 use tokio::time::timeout;
 
-use super::caller::Caller;
-use crate::grpc::forward::LEADER_TIMEOUT;
-use crate::raft::handle::DriverHandle;
+use crate::auth::caller::Caller;
+use crate::raft::handle::{DriverHandle, LEADER_TIMEOUT};
 
 pub fn restrict_workers(methods: Router, driver: DriverHandle) -> Router {
     methods.layer(from_fn_with_state(driver, middleware))

@@ -1,0 +1,190 @@
+//! The memory that the current call may take (decision 0097).
+//!
+//! Each call has an [`Allowance`] with a reservation in each of two pools. *Buffers* are the bytes
+//! that have arrived of incomplete messages. They are counted as they arrive and never waited for,
+//! since an unread stream would block the others of its connection. *Work* is what a complete message
+//! becomes, what its handler loads, and its response. A call waits for it only while it holds none,
+//! so calls cannot wait for each other in a cycle.
+
+pub(crate) mod pool;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::record::display::format_bytes;
+use dagmar_proto::footprint::RequestType;
+use dagmar_proto::v1;
+use prost::Message as _;
+
+use self::pool::Reservation;
+
+/// Stored data is in memory as it was read, decoded, converted for a response, and encoded.
+const STORED_COPIES: usize = 4;
+
+/// A call that has waited this long for memory is refused.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+tokio::task_local! {
+    static CURRENT: Option<Allowance>;
+}
+
+/// The memory of one call, which is released with the last clone.
+#[derive(Clone)]
+pub(crate) struct Allowance(Arc<Reservations>);
+
+pub(crate) struct Reservations {
+    pub buffers: Reservation,
+    pub work: Reservation,
+    pub message_bytes_max: usize,
+    /// The streams of a worker last as long as it does. What they keep between two messages would
+    /// never be released, so a quota on their number bounds it instead.
+    pub is_permanent: bool,
+}
+
+impl Allowance {
+    pub fn new(reservations: Reservations) -> Allowance {
+        Allowance(Arc::new(reservations))
+    }
+
+    pub fn buffers(&self) -> &Reservation {
+        &self.0.buffers
+    }
+
+    pub fn message_bytes_max(&self) -> usize {
+        self.0.message_bytes_max
+    }
+
+    pub fn is_permanent(&self) -> bool {
+        self.0.is_permanent
+    }
+
+    /// That of the call on whose behalf this task or thread works.
+    pub fn current() -> Option<Allowance> {
+        CURRENT.try_with(Option::clone).ok().flatten()
+    }
+
+    /// Makes an allowance the current one for a handler.
+    pub fn scope<F: Future>(
+        allowance: Option<Allowance>,
+        handler: F,
+    ) -> impl Future<Output = F::Output> {
+        CURRENT.scope(allowance, handler)
+    }
+
+    /// Keeps the current allowance for work that moves to another thread.
+    pub fn inherit<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+        let allowance = Allowance::current();
+        move || CURRENT.sync_scope(allowance, work)
+    }
+
+    /// Refuses a request that could not be served even on an idle coordinator.
+    pub fn check_footprint(&self, bytes: usize) -> Result<(), Error> {
+        let limit = self.0.work.bytes_max();
+        if bytes <= limit {
+            return Ok(());
+        }
+        let message = format!(
+            "the request would take {} of memory, but the limit is {}",
+            format_bytes(bytes as u64),
+            format_bytes(limit as u64)
+        );
+        Err(Error::new(Code::Usage, message)
+            .with_detail("one request can take a quarter of the coordinator's `--request-memory`")
+            .with_help("pass large data as a `file` parameter, and use a map for similar steps")
+            .with_help("raise `--request-memory` on every coordinator"))
+    }
+
+    /// Holds at least this much from now on, or fails at once. What the coordinator has accepted
+    /// earlier must stay readable, so an amount above the limit counts as the limit.
+    pub fn try_hold(&self, bytes: usize) -> Result<(), Error> {
+        if self.try_grow_to(bytes) {
+            Ok(())
+        } else {
+            Err(busy_error())
+        }
+    }
+
+    /// Like [`Self::try_hold`], but waits if the call holds nothing yet.
+    pub async fn hold(&self, bytes: usize) -> Result<(), Error> {
+        let started_at = Instant::now();
+        while !self.try_grow_to(bytes) {
+            self.check_may_wait(started_at)?;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::hold`], outside the async runtime.
+    pub fn hold_blocking(&self, bytes: usize) -> Result<(), Error> {
+        let started_at = Instant::now();
+        while !self.try_grow_to(bytes) {
+            self.check_may_wait(started_at)?;
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// For a call that has dropped all that it held.
+    pub fn release(&self) {
+        self.0.work.shrink_to(0);
+    }
+
+    /// The memory of a stream's last message, for a handler that queues the message.
+    pub fn take_message(&self) -> Reservation {
+        self.0.work.take()
+    }
+
+    pub fn try_grow_to(&self, bytes: usize) -> bool {
+        self.0.work.try_grow_to(bytes.min(self.0.work.bytes_max()))
+    }
+
+    fn check_may_wait(&self, since: Instant) -> Result<(), Error> {
+        let may_wait = self.0.work.is_empty() && since.elapsed() < WAIT_TIMEOUT;
+        if may_wait { Ok(()) } else { Err(busy_error()) }
+    }
+}
+
+/// Counts stored data against the current call, if there is one, before that call loads it. Call it
+/// outside the async runtime.
+pub(crate) fn before_loading(bytes: u64) -> Result<(), Error> {
+    let Some(allowance) = Allowance::current() else {
+        return Ok(());
+    };
+    allowance.hold_blocking(stored_footprint(bytes))
+}
+
+/// For data whose size is known only once it is in memory, and which therefore must not wait.
+pub(crate) fn after_loading(bytes: u64) -> Result<(), Error> {
+    let Some(allowance) = Allowance::current() else {
+        return Ok(());
+    };
+    allowance.try_hold(stored_footprint(bytes))
+}
+
+/// Measures a submission that the current call has compiled, as if its client had sent it that way.
+pub(crate) fn after_compiling(submission: &v1::SubmitRunRequest) -> Result<(), Error> {
+    let Some(allowance) = Allowance::current() else {
+        return Ok(());
+    };
+    let footprint = RequestType::submission().footprint(&submission.encode_to_vec());
+    let footprint = footprint.map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
+    allowance.check_footprint(footprint)?;
+    allowance.try_hold(footprint)
+}
+
+fn stored_footprint(bytes: u64) -> usize {
+    usize::try_from(bytes)
+        .unwrap_or(usize::MAX)
+        .saturating_mul(STORED_COPIES)
+}
+
+pub(crate) fn busy_error() -> Error {
+    Error::new(
+        Code::Busy,
+        "the coordinator has no memory left for this request",
+    )
+    .with_detail("other requests hold your share of `--request-memory`, or your namespace's")
+    .with_help("try again when some of them have finished")
+}

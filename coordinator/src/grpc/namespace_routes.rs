@@ -1,0 +1,95 @@
+//! Routes each call to the gRPC services of the namespace for which it was authorized.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Extension, Request, State};
+use axum::middleware::from_fn;
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use dagmar_common::namespace::Namespace;
+use dagmar_proto::v1;
+use tonic::service::Routes;
+use tower::ServiceExt as _;
+
+use super::blobs::BlobGrpc;
+use super::handlers::blocking;
+use super::memory::enter_allowance;
+use super::overview::OverviewGrpc;
+use super::pipelines::PipelineGrpc;
+use super::pools::PoolGrpc;
+use super::runs::RunGrpc;
+use crate::namespaces::{NamespaceRegistry, NamespaceServices};
+
+/// The services in [`namespace_router`].
+const SERVICE_NAMES: [&str; 7] = [
+    v1::run_service_server::SERVICE_NAME,
+    v1::diagram_service_server::SERVICE_NAME,
+    v1::step_service_server::SERVICE_NAME,
+    v1::overview_service_server::SERVICE_NAME,
+    v1::pipeline_service_server::SERVICE_NAME,
+    v1::pool_service_server::SERVICE_NAME,
+    v1::blob_service_server::SERVICE_NAME,
+];
+
+/// The routes of the services that each namespace has.
+pub(crate) fn routes(registry: &Arc<NamespaceRegistry>) -> Routes {
+    let mut router = Routes::default().into_axum_router();
+    for service in SERVICE_NAMES {
+        router = router.route(
+            &format!("/{service}/{{*method}}"),
+            any(route).with_state(registry.clone()),
+        );
+    }
+    router.into()
+}
+
+async fn route(
+    State(registry): State<Arc<NamespaceRegistry>>,
+    Extension(namespace): Extension<Namespace>,
+    request: Request,
+) -> Response {
+    let services = match registry.find(&namespace) {
+        Some(services) => Ok(services),
+        None => {
+            blocking(&registry, move |registry| {
+                registry.open_if_exists(&namespace)
+            })
+            .await
+        }
+    };
+    match services {
+        Ok(services) => {
+            let router = services
+                .routes
+                .get_or_init(|| namespace_router(&services))
+                .clone();
+            router.oneshot(request).await.into_response()
+        }
+        Err(status) => status.into_http(),
+    }
+}
+
+fn namespace_router(services: &NamespaceServices) -> Router {
+    let NamespaceServices {
+        backend,
+        pipelines,
+        runs,
+        live,
+        blobs,
+        ..
+    } = services;
+    Routes::new(RunGrpc::server(runs.clone()))
+        .add_service(RunGrpc::diagram_server(runs.clone()))
+        .add_service(RunGrpc::step_server(runs.clone()))
+        .add_service(OverviewGrpc::server(
+            backend.clone(),
+            Some(pipelines.clone()),
+        ))
+        .add_service(PipelineGrpc::server(pipelines.clone()))
+        .add_service(PoolGrpc::server(Arc::new(live.clone())))
+        .add_service(BlobGrpc::server(blobs.clone(), Some(live.scoped())))
+        .prepare()
+        .into_axum_router()
+        .layer(from_fn(enter_allowance))
+}

@@ -1,0 +1,56 @@
+//! The part of the replicated state that every call needs, shared so that no call waits for the
+//! driver.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use dagmar_common::member::MemberName;
+use dagmar_common::namespace::Namespace;
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::members::{MemberRefusal, MemberTable};
+
+#[derive(Debug, Default)]
+pub struct AccessView {
+    pub members: Arc<MemberTable>,
+    pub(crate) namespaces: BTreeSet<Namespace>,
+}
+
+/// The view as of the last entry that this coordinator has applied.
+#[derive(Clone, Default)]
+pub struct PublishedAccess(Arc<RwLock<Arc<AccessView>>>);
+
+impl PublishedAccess {
+    pub fn get(&self) -> Arc<AccessView> {
+        self.0
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    /// The driver calls this after each entry, before it sends the entry's replies.
+    pub fn update(&self, state: &State) {
+        let current = self.get();
+        let names = || state.namespaces().names();
+        if !Arc::ptr_eq(&current.members, state.members()) || !names().eq(&current.namespaces) {
+            self.set(AccessView {
+                members: state.members().clone(),
+                namespaces: names().cloned().collect(),
+            });
+        }
+    }
+
+    pub(crate) fn set(&self, view: AccessView) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(view);
+    }
+}
+
+impl AccessView {
+    pub fn has_namespace(&self, namespace: &Namespace) -> bool {
+        namespace.is_default() || self.namespaces.contains(namespace)
+    }
+
+    /// Whether the holder of a certificate is known to be revoked.
+    pub fn is_revoked(&self, holder: &MemberName) -> bool {
+        self.members.certificate_access(holder) == Err(MemberRefusal::CallerRevoked)
+    }
+}

@@ -1,0 +1,38 @@
+//! The work that the state machine leaves to the leader, and the queues that take it from the driver.
+
+use std::io;
+
+use dagmar_common::ids::{RunNo, Term};
+use dagmar_common::namespace::Namespace;
+use dagmar_coordinator_core::alerts::Alerts;
+use dagmar_coordinator_core::query::DecisionRequest;
+
+/// The state keeps a task open until its result is in the log, and gives it to each new leader.
+#[derive(Clone)]
+pub enum LeaderTask {
+    Archive(RunNo),
+    Decide(Box<DecisionRequest>),
+}
+
+impl LeaderTask {
+    pub fn run(&self) -> RunNo {
+        match self {
+            LeaderTask::Archive(run) => *run,
+            LeaderTask::Decide(request) => request.run,
+        }
+    }
+}
+
+/// Takes tasks from the driver, which it must never make wait.
+pub trait TaskQueue: Send {
+    /// Fails if a thread cannot start.
+    fn enqueue(&mut self, namespace: &Namespace, task: LeaderTask) -> io::Result<()>;
+}
+
+/// Takes the alerts in the outbox from the driver, which it must never make wait.
+pub trait AlertQueue {
+    /// Queues what is new after an entry of this leader's own term, when the outbox is up to date.
+    fn on_applied(&mut self, term: Term, alerts: &Alerts);
+
+    fn on_leadership_lost(&self);
+}
