@@ -5,6 +5,7 @@ mod cores;
 mod dependencies;
 mod docs;
 mod formats;
+mod modules;
 mod mutants;
 mod paths;
 
