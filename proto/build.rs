@@ -113,12 +113,12 @@ fn with_shared_types(mut builder: Builder, descriptors: &FileDescriptorSet) -> B
 }
 
 /// The source of `rules::METHODS`. Fails for a method that does not say who may call it.
-fn rule_table(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
-    let option = pool
+fn rule_table(descriptors: &DescriptorPool) -> Result<String, Box<dyn Error>> {
+    let option = descriptors
         .get_extension_by_name("dagmar.v1.rule")
         .ok_or("rule.proto is missing")?;
     let mut rows = Vec::new();
-    for service in pool.services() {
+    for service in descriptors.services() {
         for method in service.methods() {
             let rule = method.options().get_extension(&option).into_owned();
             let row = rule.as_message().and_then(|rule| rule_row(&method, rule));

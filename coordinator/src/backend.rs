@@ -1,6 +1,6 @@
 //! The [`RunBackend`] of a coordinator: live runs are in its state, and ended ones in its archives.
 
-mod retention;
+mod deletion;
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -11,14 +11,17 @@ use prost_reflect::{
 };
 
 use crate::wire::take_field;
-use crate::{POOL, json};
+use crate::{DECODED_DESCRIPTORS, json};
 
 /// The flag for compression and the length, which precede a gRPC message.
 const FRAME_HEADER_BYTES: usize = 5;
 const VALUE_CHARS_MAX: usize = 256;
 
-static AUDIT_OPTION: LazyLock<Option<ExtensionDescriptor>> =
-    LazyLock::new(|| POOL.as_ref()?.get_extension_by_name("dagmar.v1.audit"));
+static AUDIT_OPTION: LazyLock<Option<ExtensionDescriptor>> = LazyLock::new(|| {
+    DECODED_DESCRIPTORS
+        .as_ref()?
+        .get_extension_by_name("dagmar.v1.audit")
+});
 
 /// Values by field name.
 pub type AuditDetails = BTreeMap<String, String>;

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 use thiserror::Error;
 
-use crate::POOL;
+use crate::DECODED_DESCRIPTORS;
 use crate::wire::take_field;
 
 /// Messages inside messages. Those of the API have fewer than ten levels.
@@ -35,8 +35,12 @@ const EXPANSION_MAX: usize = 1_024;
 /// The fields of type `bytes` that hold a message, with the type of that message.
 const EMBEDDED: [(&str, &str); 1] = [("dagmar.v1.SubmitRunRequest.graph", "dagmar.v1.Graph")];
 
-static LAYOUTS: LazyLock<Layouts> =
-    LazyLock::new(|| POOL.as_ref().map(Layouts::of).unwrap_or_default());
+static LAYOUTS: LazyLock<Layouts> = LazyLock::new(|| {
+    DECODED_DESCRIPTORS
+        .as_ref()
+        .map(Layouts::of)
+        .unwrap_or_default()
+});
 
 /// Why the footprint of a message is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -186,14 +190,14 @@ enum Content {
 }
 
 impl Layouts {
-    fn of(pool: &DescriptorPool) -> Layouts {
-        let names = pool
+    fn of(descriptors: &DescriptorPool) -> Layouts {
+        let names = descriptors
             .all_messages()
             .map(|message| message.full_name().to_owned());
         let indices: HashMap<String, usize> = names.zip(0..).collect();
 
         let mut layouts = Layouts::default();
-        for message in pool.all_messages() {
+        for message in descriptors.all_messages() {
             let mut fields = Vec::new();
             for field in message.fields() {
                 let number = field.number() as usize;
@@ -203,7 +207,7 @@ impl Layouts {
             layouts.messages.push(fields);
         }
 
-        for service in pool.services() {
+        for service in descriptors.services() {
             for method in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), method.name());
                 let layout = Some(indices[method.input().full_name()]);

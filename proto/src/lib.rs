@@ -24,5 +24,5 @@ pub const REQUEST_MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// The `google.protobuf.FileDescriptorSet` of the API, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-static POOL: LazyLock<Option<DescriptorPool>> =
+static DECODED_DESCRIPTORS: LazyLock<Option<DescriptorPool>> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).ok());

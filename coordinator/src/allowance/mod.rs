@@ -1,12 +1,12 @@
 //! The memory that the current call may take (decision 0097).
 //!
-//! Each call has an [`Allowance`] with a reservation in each of two pools. *Buffers* are the bytes
+//! Each call has an [`Allowance`] with a reservation in each of two budgets. *Buffers* are the bytes
 //! that have arrived of incomplete messages. They are counted as they arrive and never waited for,
 //! since an unread stream would block the others of its connection. *Work* is what a complete message
 //! becomes, what its handler loads, and its response. A call waits for it only while it holds none,
 //! so calls cannot wait for each other in a cycle.
 
-pub(crate) mod pool;
+pub(crate) mod budget;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use dagmar_proto::footprint::RequestType;
 use dagmar_proto::v1;
 use prost::Message as _;
 
-use self::pool::Reservation;
+use self::budget::Reservation;
 
 /// Stored data is in memory as it was read, decoded, converted for a response, and encoded.
 const STORED_COPIES: usize = 4;

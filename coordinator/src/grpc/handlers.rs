@@ -12,7 +12,7 @@ use crate::allowance::Allowance;
 use crate::raft::audit_scope::AuditScope;
 use crate::refusals::malformed_error;
 
-/// Runs `work` on the blocking pool.
+/// Runs `work` on a thread that may block.
 pub(crate) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'static>(
     state: &Arc<S>,
     work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,

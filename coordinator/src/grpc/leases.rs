@@ -23,7 +23,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Status, Streaming};
 
 use crate::allowance::Allowance;
-use crate::allowance::pool::Reservation;
+use crate::allowance::budget::Reservation;
 use crate::audit::Outbox;
 use crate::audit::calls::record_error;
 use crate::auth::caller::Caller;

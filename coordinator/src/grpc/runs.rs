@@ -85,7 +85,7 @@ impl RunGrpc {
         StepServiceServer::new(RunGrpc::new(runs))
     }
 
-    /// Runs a query on the blocking pool.
+    /// Runs a query on a thread that may block.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         query: impl FnOnce(&dyn RunService) -> Result<T, Error> + Send + 'static,

@@ -1,4 +1,4 @@
-//! Response streams that hold no thread of the blocking pool while they wait for their client.
+//! Response streams that hold no blocking thread while they wait for their client.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub(crate) fn stream_blocking<M: Send + 'static>(
     Box::pin(ReceiverStream::new(receiver))
 }
 
-/// Streams the events of a run, which may be hours apart, from a thread outside of the pool.
+/// Streams the events of a run, which may be hours apart, from a thread of its own.
 /// `alive` is dropped when the client has gone. At most `queued_max` events wait for a slow client,
 /// and the first error ends the stream.
 pub(crate) fn relay<T: Send + 'static, M: Send + 'static>(

@@ -13,9 +13,9 @@ pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
         return Err(InvalidContext::TooLarge(bytes.len()));
     }
     let context = RunContext::from_bytes(bytes)?;
-    let descriptor = crate::POOL
+    let descriptor = crate::DECODED_DESCRIPTORS
         .as_ref()
-        .and_then(|pool| pool.get_message_by_name(MESSAGE));
+        .and_then(|descriptors| descriptors.get_message_by_name(MESSAGE));
     if let Some(descriptor) = descriptor {
         reject_unknown_fields(&descriptor, bytes)?;
     }
@@ -70,7 +70,7 @@ mod tests {
         };
         assert_eq!(submitted_context(&context.to_bytes()).unwrap(), context);
 
-        let descriptor = crate::POOL
+        let descriptor = crate::DECODED_DESCRIPTORS
             .as_ref()
             .unwrap()
             .get_message_by_name(MESSAGE)

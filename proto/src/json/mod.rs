@@ -18,7 +18,7 @@ use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};
 pub(crate) use value::parse_message;
 
-use crate::POOL;
+use crate::DECODED_DESCRIPTORS;
 use crate::convert::{from_status, to_status};
 
 const JSON: &str = "application/json";
@@ -29,7 +29,10 @@ const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The OpenAPI document, for client generators.
 pub fn openapi() -> serde_json::Value {
-    POOL.as_ref().map(openapi::describe).unwrap_or_default()
+    DECODED_DESCRIPTORS
+        .as_ref()
+        .map(openapi::describe)
+        .unwrap_or_default()
 }
 
 /// Whether a request is a JSON call: any POST that is not gRPC.
@@ -149,7 +152,7 @@ where
 /// Finds the method at a path such as `/dagmar.v1.RunService/ListRuns`.
 pub(crate) fn find_method(path: &str) -> Option<MethodDescriptor> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
-    let service = POOL.as_ref()?.get_service_by_name(service)?;
+    let service = DECODED_DESCRIPTORS.as_ref()?.get_service_by_name(service)?;
     // Browsers and scripts cannot send a stream.
     service
         .methods()

@@ -11,10 +11,10 @@ use serde_json::{Map, Value, json};
 const VERSION: &str = "3.1.0";
 
 /// Describes every method that [`super::transcode`] can call, and the download of artifacts.
-pub fn describe(pool: &DescriptorPool) -> Value {
+pub fn describe(descriptors: &DescriptorPool) -> Value {
     let mut schemas = Schemas::default();
     let mut paths = Map::new();
-    for service in pool
+    for service in descriptors
         .services()
         .filter(|candidate| candidate.package_name().starts_with("dagmar."))
     {

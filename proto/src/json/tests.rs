@@ -111,7 +111,7 @@ fn every_method_without_a_request_stream_is_described() {
             .contains(r#""type":"object","additionalProperties":{"#)
     );
 
-    for entry in POOL
+    for entry in DECODED_DESCRIPTORS
         .as_ref()
         .unwrap()
         .all_messages()

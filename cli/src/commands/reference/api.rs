@@ -28,15 +28,16 @@ supports reflection. For examples, see [API clients](../guides/api-clients.md).
 Methods that only workers and other coordinators call are internal, and not listed.";
 
 pub fn page() -> Page {
-    let pool = DescriptorPool::decode(dagmar_proto::DESCRIPTORS).expect("valid descriptors");
+    let descriptors = DescriptorPool::decode(dagmar_proto::DESCRIPTORS).expect("valid descriptors");
     let mut page = Page::new("API reference", "the files in proto/dagmar/v1");
     page.paragraph(INTRODUCTION);
     let mut types = Types::default();
     types.add(Kind::Message(
-        pool.get_message_by_name("dagmar.v1.Error")
+        descriptors
+            .get_message_by_name("dagmar.v1.Error")
             .expect("Error exists"),
     ));
-    for service in pool.services() {
+    for service in descriptors.services() {
         let methods: Vec<_> = service
             .methods()
             .filter(|method| access(method).allows(Role::Admin))

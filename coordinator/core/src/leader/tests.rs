@@ -1,7 +1,7 @@
 //! Tests of the leader alone over the real state: its proposals, messages and closed streams.
 
 mod ownership;
-mod residents;
+mod resident_release;
 
 use dagmar_common::graph::{self, Function, Graph, NodeKind, Resources, SectionBuilder, Task};
 use dagmar_common::ids::{Fence, Incarnation, RequestId, RunId, TaskNo};

@@ -7,10 +7,10 @@ pub(crate) mod fair_share;
 mod grant;
 mod interning;
 pub(crate) mod locality;
-pub(crate) mod pools;
+pub(crate) mod pool_slots;
 pub(crate) mod quota;
 mod recall;
-mod residents;
+mod resident_affinity;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use dagmar_common::ids::WorkerNo;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::LogTime;
 use fair_share::Account;
-use pools::Pools;
+use pool_slots::Pools;
 
 /// The classes that have ready trials at the start of a round.
 type WaitingClasses = BTreeMap<Namespace, Vec<u32>>;

@@ -11,7 +11,7 @@ use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo};
 use thiserror::Error;
 
 use super::footprint::{self, FrameCosts};
-use crate::query::residents::CallIndex;
+use crate::query::resident_work::CallIndex;
 use crate::ruleset::Ruleset;
 
 /// A graph, shared by the runs that use it.

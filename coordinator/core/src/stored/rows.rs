@@ -23,7 +23,7 @@ use crate::members::{MemberRefusal, MemberTable};
 use crate::namespaces::{NamespaceRefusal, NamespaceTable};
 use crate::placement::claims::Claim;
 use crate::placement::fair_share::Account;
-use crate::placement::pools::{PoolUsage, Pools};
+use crate::placement::pool_slots::{PoolUsage, Pools};
 use crate::placement::quota::Allocation;
 use crate::placement::{Scheduler, SchedulingClass};
 use crate::state::archived::{ArchivedRunSummary, RecentArchives};

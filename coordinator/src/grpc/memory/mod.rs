@@ -16,7 +16,7 @@ use dagmar_proto::rules::{MethodRule, Scope};
 
 pub(crate) use self::requests::{admit_json, admit_messages, read_body};
 pub(crate) use self::responses::count_response;
-use crate::allowance::pool::{Account, Group, Holder, Pool, Reservation};
+use crate::allowance::budget::{Account, Group, Holder, MemoryBudget, Reservation};
 use crate::allowance::{Allowance, Reservations};
 use crate::auth::caller::{Caller, ClientAddress};
 use crate::grpc::peers;
@@ -31,22 +31,22 @@ const UNCOUNTED_WORK_BYTES: usize = 64 << 10;
 
 /// The memory for the calls of one coordinator.
 pub struct RequestMemory {
-    shared: Pools,
+    shared: Budgets,
     /// Nobody else can take from these, so that no load stops replication.
-    peers: Pools,
+    peers: Budgets,
 }
 
-struct Pools {
-    buffers: Arc<Pool>,
-    work: Arc<Pool>,
+struct Budgets {
+    buffers: Arc<MemoryBudget>,
+    work: Arc<MemoryBudget>,
 }
 
-impl Pools {
-    fn new(bytes: u64) -> Pools {
+impl Budgets {
+    fn new(bytes: u64) -> Budgets {
         let third = usize::try_from(bytes).unwrap_or(usize::MAX).div_ceil(3);
-        Pools {
-            buffers: Pool::new(third, UNCOUNTED_BUFFER_BYTES),
-            work: Pool::new(2 * third, UNCOUNTED_WORK_BYTES),
+        Budgets {
+            buffers: MemoryBudget::new(third, UNCOUNTED_BUFFER_BYTES),
+            work: MemoryBudget::new(2 * third, UNCOUNTED_WORK_BYTES),
         }
     }
 }
@@ -60,15 +60,15 @@ impl Default for RequestMemory {
 impl RequestMemory {
     pub fn new(bytes: u64) -> RequestMemory {
         RequestMemory {
-            shared: Pools::new(bytes),
-            peers: Pools::new(REQUEST_MEMORY_DEFAULT),
+            shared: Budgets::new(bytes),
+            peers: Budgets::new(REQUEST_MEMORY_DEFAULT),
         }
     }
 
     /// The allowance of a call that the auth middleware has admitted.
     pub(crate) fn open(&self, rule: Option<&MethodRule>, request: &Extensions) -> Allowance {
         let caller = Caller::of(request);
-        let (pools, message_bytes_max) = if caller.is_peer() {
+        let (budgets, message_bytes_max) = if caller.is_peer() {
             (&self.peers, peers::REQUEST_BYTES_MAX)
         } else {
             (&self.shared, REQUEST_MESSAGE_BYTES_MAX)
@@ -76,8 +76,8 @@ impl RequestMemory {
 
         let account = account(&caller, rule, request);
         Allowance::new(Reservations {
-            buffers: Reservation::new(&pools.buffers, account.clone()),
-            work: Reservation::new(&pools.work, account),
+            buffers: Reservation::new(&budgets.buffers, account.clone()),
+            work: Reservation::new(&budgets.work, account),
             message_bytes_max,
             is_permanent: rule.is_some_and(|rule| rule.may_idle),
         })

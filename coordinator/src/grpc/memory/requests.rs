@@ -22,7 +22,7 @@ use crate::allowance::{Allowance, busy_error};
 const HEADER_BYTES: usize = 5;
 /// What HTTP/2 accepts for a stream that nobody reads.
 const STREAM_WINDOW_BYTES: usize = 1 << 20;
-/// Larger messages are scanned on the blocking pool, where they delay no heartbeats.
+/// Larger messages are scanned on a blocking thread, where they delay no heartbeats.
 const INLINE_SCAN_BYTES_MAX: usize = 64 << 10;
 /// How long the rest of an oversized request is discarded. Some clients read no response before they
 /// have sent all of their request.

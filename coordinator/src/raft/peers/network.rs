@@ -65,7 +65,7 @@ impl PeerNetwork {
     /// long-lived.
     pub async fn forwarding_channel(&self, address: &Address) -> Result<Channel, Error> {
         let lane = 1 + self.forwarded.fetch_add(1, Ordering::Relaxed) % CLIENT_LANES;
-        let channel = self.pooled_channel(address, lane)?;
+        let channel = self.shared_channel(address, lane)?;
         let mut service = PeerServiceClient::new(channel.clone());
         let call = service.handshake(v1::HandshakeRequest::default());
         match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
@@ -76,7 +76,7 @@ impl PeerNetwork {
         }
     }
 
-    fn pooled_channel(&self, address: &Address, lane: usize) -> Result<Channel, Error> {
+    fn shared_channel(&self, address: &Address, lane: usize) -> Result<Channel, Error> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (address.clone(), lane);
         if let Some(channel) = channels.get(&key) {
@@ -97,7 +97,7 @@ impl PeerNetwork {
 
     /// Asks the leader to add this coordinator as a member. Call it outside the async runtime.
     pub fn request_admission(&self, peer: &Address, replica: ReplicaId) -> Result<(), Error> {
-        let mut service = PeerServiceClient::new(self.pooled_channel(peer, 0)?);
+        let mut service = PeerServiceClient::new(self.shared_channel(peer, 0)?);
         let call = service.add_learner(v1::AddLearnerRequest {
             replica_id: replica.0,
         });
@@ -126,7 +126,7 @@ impl PeerNetwork {
         let mut calls = JoinSet::new();
         for channel in peers
             .into_iter()
-            .filter_map(|peer| self.pooled_channel(peer, 0).ok())
+            .filter_map(|peer| self.shared_channel(peer, 0).ok())
         {
             let call = async move {
                 let mut service = PeerServiceClient::new(channel);
@@ -142,7 +142,7 @@ impl PeerNetwork {
 
     /// The results of a peer's health checks; None if it does not respond.
     pub async fn health_of(&self, peer: &Address) -> Option<Vec<v1::HealthCheck>> {
-        let mut service = ClusterServiceClient::new(self.pooled_channel(peer, 0).ok()?);
+        let mut service = ClusterServiceClient::new(self.shared_channel(peer, 0).ok()?);
         let call = service.get_health(v1::GetHealthRequest { local_only: true });
         Some(
             tokio::time::timeout(RESPONSE_TIMEOUT, call)
@@ -184,7 +184,7 @@ impl PeerNetwork {
         peer: &Address,
         request: v1::HandshakeRequest,
     ) -> Result<PeerHandshake, Error> {
-        let mut service = PeerServiceClient::new(self.pooled_channel(peer, 0)?);
+        let mut service = PeerServiceClient::new(self.shared_channel(peer, 0)?);
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, service.handshake(request)).await;
         let timeout_error = || Error::new(Code::Unreachable, format!("{peer} is not responding"));
         let response = response

@@ -35,7 +35,7 @@ pub struct Account {
     pub group: Group,
 }
 
-pub struct Pool {
+pub struct MemoryBudget {
     capacity: usize,
     /// Reservations up to this size always succeed, so that ordinary calls neither wait nor lock.
     /// The quotas on calls bound their sum.
@@ -50,9 +50,9 @@ struct Ledger {
     holders: BTreeMap<Holder, usize>,
 }
 
-impl Pool {
-    pub fn new(capacity: usize, uncounted_bytes: usize) -> Arc<Pool> {
-        Arc::new(Pool {
+impl MemoryBudget {
+    pub fn new(capacity: usize, uncounted_bytes: usize) -> Arc<MemoryBudget> {
+        Arc::new(MemoryBudget {
             capacity,
             uncounted_bytes,
             ledger: Mutex::default(),
@@ -83,24 +83,24 @@ impl Pool {
     }
 }
 
-/// A part of a pool, until this is dropped. It starts empty.
+/// A part of a budget, until this is dropped. It starts empty.
 pub struct Reservation {
-    pool: Arc<Pool>,
+    budget: Arc<MemoryBudget>,
     account: Account,
     counted: Mutex<usize>,
 }
 
 impl Reservation {
-    pub fn new(pool: &Arc<Pool>, account: Account) -> Reservation {
+    pub fn new(budget: &Arc<MemoryBudget>, account: Account) -> Reservation {
         Reservation {
-            pool: pool.clone(),
+            budget: budget.clone(),
             account,
             counted: Mutex::new(0),
         }
     }
 
     pub fn bytes_max(&self) -> usize {
-        self.pool.reservation_max()
+        self.budget.reservation_max()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -111,13 +111,13 @@ impl Reservation {
     #[must_use]
     pub fn try_grow_to(&self, bytes: usize) -> bool {
         let mut counted = lock(&self.counted);
-        if bytes <= self.pool.uncounted_bytes.max(*counted) {
+        if bytes <= self.budget.uncounted_bytes.max(*counted) {
             return true;
         }
 
         let added = bytes - *counted;
-        let mut ledger = lock(&self.pool.ledger);
-        if !self.pool.has_room(&ledger, &self.account, added) {
+        let mut ledger = lock(&self.budget.ledger);
+        if !self.budget.has_room(&ledger, &self.account, added) {
             return false;
         }
 
@@ -135,7 +135,7 @@ impl Reservation {
     pub fn take(&self) -> Reservation {
         let counted = Mutex::new(std::mem::take(&mut *lock(&self.counted)));
         Reservation {
-            pool: self.pool.clone(),
+            budget: self.budget.clone(),
             account: self.account.clone(),
             counted,
         }
@@ -149,7 +149,7 @@ impl Reservation {
         }
 
         let removed = *counted - bytes;
-        let mut ledger = lock(&self.pool.ledger);
+        let mut ledger = lock(&self.budget.ledger);
         ledger.total -= removed;
         subtract(&mut ledger.groups, &self.account.group, removed);
         subtract(&mut ledger.holders, &self.account.holder, removed);
@@ -184,19 +184,19 @@ mod tests {
     const UNIT: usize = 16;
 
     fn reserve(
-        pool: &Arc<Pool>,
+        budget: &Arc<MemoryBudget>,
         member: &str,
         namespace: &str,
         bytes: usize,
     ) -> Option<Reservation> {
         let holder = Holder::Member(member.to_owned());
         let group = Group::Namespace(namespace.parse().unwrap());
-        let reservation = Reservation::new(pool, Account { holder, group });
+        let reservation = Reservation::new(budget, Account { holder, group });
         reservation.try_grow_to(bytes).then_some(reservation)
     }
 
-    fn exhaust(pool: &Arc<Pool>, member: &str, namespace: &str) -> Reservation {
-        let reservation = reserve(pool, member, namespace, 0).unwrap();
+    fn exhaust(budget: &Arc<MemoryBudget>, member: &str, namespace: &str) -> Reservation {
+        let reservation = reserve(budget, member, namespace, 0).unwrap();
         let mut bytes = UNIT;
         while reservation.try_grow_to(bytes) {
             bytes += UNIT;
@@ -206,42 +206,42 @@ mod tests {
 
     #[test]
     fn a_caller_leaves_room_in_each_of_its_namespaces() {
-        let pool = Pool::new(CAPACITY, 0);
-        let _held = exhaust(&pool, "eve", "red");
+        let budget = MemoryBudget::new(CAPACITY, 0);
+        let _held = exhaust(&budget, "eve", "red");
 
-        assert!(reserve(&pool, "eve", "blue", UNIT).is_none());
-        assert!(reserve(&pool, "anna", "red", CAPACITY / 16).is_some());
+        assert!(reserve(&budget, "eve", "blue", UNIT).is_none());
+        assert!(reserve(&budget, "anna", "red", CAPACITY / 16).is_some());
     }
 
     #[test]
     fn a_namespace_leaves_room_for_the_largest_request_of_another() {
-        let pool = Pool::new(CAPACITY, 0);
-        let held = ["eve", "eve2", "eve3"].map(|member| exhaust(&pool, member, "red"));
+        let budget = MemoryBudget::new(CAPACITY, 0);
+        let held = ["eve", "eve2", "eve3"].map(|member| exhaust(&budget, member, "red"));
 
-        assert!(reserve(&pool, "eve4", "red", UNIT).is_none());
-        assert!(reserve(&pool, "anna", "blue", pool.reservation_max()).is_some());
+        assert!(reserve(&budget, "eve4", "red", UNIT).is_none());
+        assert!(reserve(&budget, "anna", "blue", budget.reservation_max()).is_some());
 
         drop(held);
-        let ledger = lock(&pool.ledger);
+        let ledger = lock(&budget.ledger);
         assert!(ledger.total == 0 && ledger.groups.is_empty() && ledger.holders.is_empty());
     }
 
     #[test]
     fn what_is_taken_from_a_reservation_stays_reserved() {
-        let pool = Pool::new(CAPACITY, 0);
-        let taken = exhaust(&pool, "eve", "red").take();
-        assert!(reserve(&pool, "eve", "red", UNIT).is_none());
+        let budget = MemoryBudget::new(CAPACITY, 0);
+        let taken = exhaust(&budget, "eve", "red").take();
+        assert!(reserve(&budget, "eve", "red", UNIT).is_none());
 
         drop(taken);
-        assert!(reserve(&pool, "eve", "red", UNIT).is_some());
+        assert!(reserve(&budget, "eve", "red", UNIT).is_some());
     }
 
     #[test]
     fn several_namespaces_leave_room_for_small_requests() {
-        let pool = Pool::new(CAPACITY, 0);
-        let _held = ["a", "b", "c", "d", "e"].map(|name| exhaust(&pool, name, name));
+        let budget = MemoryBudget::new(CAPACITY, 0);
+        let _held = ["a", "b", "c", "d", "e"].map(|name| exhaust(&budget, name, name));
 
-        assert!(lock(&pool.ledger).total < CAPACITY);
-        assert!(reserve(&pool, "anna", "blue", CAPACITY / 1_000).is_some());
+        assert!(lock(&budget.ledger).total < CAPACITY);
+        assert!(reserve(&budget, "anna", "blue", CAPACITY / 1_000).is_some());
     }
 }
