@@ -6,6 +6,7 @@ mod decisions;
 mod dependencies;
 mod docs;
 mod formats;
+mod modules;
 mod mutants;
 mod paths;
 mod workflows;

@@ -5,12 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use dagmar_client::connection::{self, Address, CertificateClaims, MemberCertificate};
+use dagmar_client::connection::{self, Address, MemberCertificate};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::rule_level::LEVEL_MIN;
 use dagmar_common::time::WallTime;
-use dagmar_daemon::clock;
 use dagmar_member::StateHash;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
@@ -22,7 +21,6 @@ use tonic::transport::Channel;
 
 use super::FailureCause;
 use super::roster::{HandshakeError, MemberReport, PeerHandshake, Roster};
-use crate::auth::authority::CertificateAuthority;
 
 /// The interval between handshakes, before and after this member has a cluster.
 const HANDSHAKE_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
@@ -33,8 +31,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the report of a fatal error may delay the exit.
 const FAILURE_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Issues this coordinator's certificate for a new connection.
+type IssueCertificate = dyn Fn() -> Result<MemberCertificate, Error> + Send + Sync;
+
 pub struct PeerNetwork {
-    authority: Arc<CertificateAuthority>,
+    issue_certificate: Arc<IssueCertificate>,
     runtime: Handle,
     /// Connections by address and lane: lane 0 for short peer calls, the rest for forwarded calls.
     channels: Mutex<BTreeMap<(Address, usize), Channel>>,
@@ -43,9 +44,12 @@ pub struct PeerNetwork {
 }
 
 impl PeerNetwork {
-    pub fn new(authority: Arc<CertificateAuthority>, runtime: Handle) -> PeerNetwork {
+    pub fn new(
+        issue_certificate: impl Fn() -> Result<MemberCertificate, Error> + Send + Sync + 'static,
+        runtime: Handle,
+    ) -> PeerNetwork {
         PeerNetwork {
-            authority,
+            issue_certificate: Arc::new(issue_certificate),
             runtime,
             channels: Mutex::default(),
             forwarded: AtomicUsize::new(0),
@@ -61,7 +65,7 @@ impl PeerNetwork {
     /// long-lived.
     pub async fn forwarding_channel(&self, address: &Address) -> Result<Channel, Error> {
         let lane = 1 + self.forwarded.fetch_add(1, Ordering::Relaxed) % CLIENT_LANES;
-        let channel = self.pooled_channel(address, lane)?;
+        let channel = self.shared_channel(address, lane)?;
         let mut service = PeerServiceClient::new(channel.clone());
         let call = service.handshake(v1::HandshakeRequest::default());
         match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
@@ -72,7 +76,7 @@ impl PeerNetwork {
         }
     }
 
-    fn pooled_channel(&self, address: &Address, lane: usize) -> Result<Channel, Error> {
+    fn shared_channel(&self, address: &Address, lane: usize) -> Result<Channel, Error> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (address.clone(), lane);
         if let Some(channel) = channels.get(&key) {
@@ -87,28 +91,13 @@ impl PeerNetwork {
     pub fn dedicated_channel(&self, address: &Address) -> Result<Channel, Error> {
         // Connections are opened within the runtime.
         let _runtime = self.runtime.enter();
-        let authority = self.authority.clone();
-        connection::peer_channel(address, move || {
-            let identity = authority.server_identity(clock::wall())?;
-            let claims = identity
-                .chain
-                .first()
-                .and_then(|leaf| CertificateClaims::from_der(leaf));
-            let unreadable =
-                || Error::new(Code::Internal, "cannot read this coordinator's certificate");
-            let claims = claims.ok_or_else(unreadable)?;
-            Ok(MemberCertificate {
-                addresses: None,
-                chain: identity.chain,
-                key: identity.key,
-                claims,
-            })
-        })
+        let issue_certificate = self.issue_certificate.clone();
+        connection::peer_channel(address, move || issue_certificate())
     }
 
     /// Asks the leader to add this coordinator as a member. Call it outside the async runtime.
     pub fn request_admission(&self, peer: &Address, replica: ReplicaId) -> Result<(), Error> {
-        let mut service = PeerServiceClient::new(self.pooled_channel(peer, 0)?);
+        let mut service = PeerServiceClient::new(self.shared_channel(peer, 0)?);
         let call = service.add_learner(v1::AddLearnerRequest {
             replica_id: replica.0,
         });
@@ -137,7 +126,7 @@ impl PeerNetwork {
         let mut calls = JoinSet::new();
         for channel in peers
             .into_iter()
-            .filter_map(|peer| self.pooled_channel(peer, 0).ok())
+            .filter_map(|peer| self.shared_channel(peer, 0).ok())
         {
             let call = async move {
                 let mut service = PeerServiceClient::new(channel);
@@ -153,7 +142,7 @@ impl PeerNetwork {
 
     /// The results of a peer's health checks; None if it does not respond.
     pub async fn health_of(&self, peer: &Address) -> Option<Vec<v1::HealthCheck>> {
-        let mut service = ClusterServiceClient::new(self.pooled_channel(peer, 0).ok()?);
+        let mut service = ClusterServiceClient::new(self.shared_channel(peer, 0).ok()?);
         let call = service.get_health(v1::GetHealthRequest { local_only: true });
         Some(
             tokio::time::timeout(RESPONSE_TIMEOUT, call)
@@ -195,7 +184,7 @@ impl PeerNetwork {
         peer: &Address,
         request: v1::HandshakeRequest,
     ) -> Result<PeerHandshake, Error> {
-        let mut service = PeerServiceClient::new(self.pooled_channel(peer, 0)?);
+        let mut service = PeerServiceClient::new(self.shared_channel(peer, 0)?);
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, service.handshake(request)).await;
         let timeout_error = || Error::new(Code::Unreachable, format!("{peer} is not responding"));
         let response = response
