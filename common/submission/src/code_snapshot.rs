@@ -14,9 +14,7 @@ use std::time::Duration;
 use dagmar_api::{Notices, RunService};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
-use dagmar_common::graph::{
-    self, Function, Graph, PYTHON_PATH_VARIABLE, SecretSource, TaskCommand,
-};
+use dagmar_common::graph::{self, Function, Graph, PYTHON_PATH_VARIABLE, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::CodeIdentity;
 use dagmar_common::time::WallTime;
@@ -30,10 +28,9 @@ use dagmar_storage::{files, is_ignored_dir, regular_file};
 use git2::{Repository, Status, StatusOptions};
 use walkdir::WalkDir;
 
-use crate::ProjectDir;
 use crate::code_changes::{Baseline, DeclaredOutputs};
-use crate::data_parameters::data_path;
 use crate::git::{self, Checkout, CodeLookup, repository_of};
+use crate::{Exclusions, ProjectDir};
 
 /// Maximum number of excluded paths that are listed by name; the rest are counted.
 const LISTED_PATHS_MAX: usize = 5;
@@ -43,49 +40,6 @@ const UPLOAD_ATTEMPTS: usize = 4;
 
 /// The longest wait for the status of a large repository.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The files of a project that are not code, by their absolute paths.
-pub struct Exclusions<'a> {
-    project: &'a ProjectDir,
-    secrets: BTreeSet<PathBuf>,
-    /// Files and directories that steps get as parameters.
-    data: Vec<PathBuf>,
-}
-
-impl<'a> Exclusions<'a> {
-    pub fn of(project: &'a ProjectDir, graph: &Graph, context: &RunContext) -> Self {
-        // A default is data even while another value replaces it.
-        let defaults = graph
-            .parameters
-            .iter()
-            .filter(|parameter| parameter.kind.is_data());
-        let defaults = defaults
-            .filter_map(|parameter| data_path(project, &parameter.default.as_ref()?.as_text()?));
-        let data = defaults.chain(context.data_paths.values().cloned());
-        let data = data.map(|path| project.root().join(path)).collect();
-        Exclusions {
-            project,
-            secrets: secret_paths(project, graph),
-            data,
-        }
-    }
-
-    pub(crate) fn contains(&self, path: &Path) -> bool {
-        self.is_private(path) || self.is_data(path)
-    }
-
-    /// Whether a file contains secrets, or is an export of one of this directory's runs.
-    pub fn is_private(&self, path: &Path) -> bool {
-        let is_run = |name| self.project.state().join("runs").join(name).is_dir();
-        self.secrets.iter().any(|secrets| path.starts_with(secrets))
-            || path.extension().is_some_and(|extension| extension == "tar")
-                && path.file_stem().is_some_and(is_run)
-    }
-
-    fn is_data(&self, path: &Path) -> bool {
-        self.data.iter().any(|data| path.starts_with(data))
-    }
-}
 
 /// The paths of a snapshot. Its files are read when it is written.
 pub struct CodeSnapshot {
@@ -312,28 +266,6 @@ pub fn list_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Option<S
     (!names.is_empty()).then(|| format!("{}{more}", names.join(", ")))
 }
 
-/// The files and directories in which the steps of a graph look up their secrets.
-fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
-    let all = graph.tasks.iter().flat_map(|task| task.secrets.all());
-    let paths = all.filter_map(|(source, name)| match source {
-        SecretSource::Dotenv { file } => Some(project.root().join(file)),
-        SecretSource::Files { folder } if !folder.is_empty() => {
-            let dir = project.root().join(folder);
-            Some(if project.root().starts_with(&dir) {
-                dir.join(name)
-            } else {
-                dir
-            })
-        }
-        _ => None,
-    });
-    let paths: BTreeSet<PathBuf> = paths.collect();
-
-    // A symlink may point to another file of the project.
-    let real = paths.iter().filter_map(|path| path.canonicalize().ok());
-    real.chain(paths.clone()).collect()
-}
-
 /// Rejects a graph whose functions are defined next to a program outside the project, because its
 /// steps only get a copy of the project.
 pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
@@ -519,12 +451,9 @@ mod tests {
     #[track_caller]
     fn check(root: &Path, files: &[&str], excluded: &str) {
         let project = &ProjectDir::new(root, None);
-        let data = vec![root.join("raw [1]")];
-        let exclusions = Exclusions {
-            project,
-            secrets: BTreeSet::new(),
-            data,
-        };
+        let mut context = RunContext::default();
+        context.data_paths.insert("raw".into(), "raw [1]".into());
+        let exclusions = Exclusions::of(project, &Graph::default(), &context);
         let code = CodeSnapshot::list_without(&exclusions).unwrap();
         let paths: Vec<&str> = code.paths().map(|path| path.to_str().unwrap()).collect();
         assert_eq!(paths, files);

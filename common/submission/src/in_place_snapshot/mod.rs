@@ -3,7 +3,6 @@
 //! Steps do not need it in order to run, so it never fails a run. The context says what it lacks.
 
 mod limits;
-mod listing;
 mod secret_values;
 #[cfg(test)]
 mod tests;
@@ -31,13 +30,13 @@ use dagmar_storage::tree::{
 use dagmar_storage::{hash, regular_file};
 pub use limits::SnapshotLimits;
 use limits::{FILES_VARIABLE, HASHED_SIZE_VARIABLE, SIZE_VARIABLE};
-use listing::{Exceeded, Listing, has_vanished};
 use secret_values::SecretValues;
 
-use crate::ProjectDir;
 use crate::code_changes::DeclaredOutputs;
-use crate::code_snapshot::{Exclusions, list_paths};
+use crate::code_snapshot::list_paths;
 use crate::git::{self, Checkout, CodeLookup};
+use crate::project_files::{Exceeded, Listing, has_vanished};
+use crate::{Exclusions, ProjectDir};
 
 /// In the state directory.
 const MEMO_DIR: &str = "snapshot-hashes";

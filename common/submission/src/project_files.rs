@@ -10,10 +10,9 @@ use std::path::{Path, PathBuf};
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
-use super::SnapshotLimits;
-use crate::STATE_DIR;
-use crate::code_snapshot::Exclusions;
 use crate::git::Checkout;
+use crate::in_place_snapshot::SnapshotLimits;
+use crate::{Exclusions, STATE_DIR};
 
 /// Never recorded, even if git tracks them.
 const SKIPPED_NAMES: [&str; 3] = [".git", "node_modules", "__pycache__"];

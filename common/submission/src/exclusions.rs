@@ -1,0 +1,75 @@
+//! The files of a project that a pipeline uses as secrets or as data.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::context::RunContext;
+use dagmar_common::graph::{Graph, SecretSource};
+
+use crate::ProjectDir;
+use crate::data_parameters::data_path;
+
+/// The files of a project that are not code, by their absolute paths.
+pub struct Exclusions<'a> {
+    pub(crate) project: &'a ProjectDir,
+    secrets: BTreeSet<PathBuf>,
+    /// Files and directories that steps get as parameters.
+    pub(crate) data: Vec<PathBuf>,
+}
+
+impl<'a> Exclusions<'a> {
+    pub fn of(project: &'a ProjectDir, graph: &Graph, context: &RunContext) -> Self {
+        // A default is data even while another value replaces it.
+        let defaults = graph
+            .parameters
+            .iter()
+            .filter(|parameter| parameter.kind.is_data());
+        let defaults = defaults
+            .filter_map(|parameter| data_path(project, &parameter.default.as_ref()?.as_text()?));
+        let data = defaults.chain(context.data_paths.values().cloned());
+        let data = data.map(|path| project.root().join(path)).collect();
+        Exclusions {
+            project,
+            secrets: secret_paths(project, graph),
+            data,
+        }
+    }
+
+    pub(crate) fn contains(&self, path: &Path) -> bool {
+        self.is_private(path) || self.is_data(path)
+    }
+
+    /// Whether a file contains secrets, or is an export of one of this directory's runs.
+    pub fn is_private(&self, path: &Path) -> bool {
+        let is_run = |name| self.project.state().join("runs").join(name).is_dir();
+        self.secrets.iter().any(|secrets| path.starts_with(secrets))
+            || path.extension().is_some_and(|extension| extension == "tar")
+                && path.file_stem().is_some_and(is_run)
+    }
+
+    pub(crate) fn is_data(&self, path: &Path) -> bool {
+        self.data.iter().any(|data| path.starts_with(data))
+    }
+}
+
+/// The files and directories in which the steps of a graph look up their secrets.
+fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
+    let all = graph.tasks.iter().flat_map(|task| task.secrets.all());
+    let paths = all.filter_map(|(source, name)| match source {
+        SecretSource::Dotenv { file } => Some(project.root().join(file)),
+        SecretSource::Files { folder } if !folder.is_empty() => {
+            let dir = project.root().join(folder);
+            Some(if project.root().starts_with(&dir) {
+                dir.join(name)
+            } else {
+                dir
+            })
+        }
+        _ => None,
+    });
+    let paths: BTreeSet<PathBuf> = paths.collect();
+
+    // A symlink may point to another file of the project.
+    let real = paths.iter().filter_map(|path| path.canonicalize().ok());
+    real.chain(paths.clone()).collect()
+}
