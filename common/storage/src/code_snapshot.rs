@@ -125,9 +125,6 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
             "each step gets a copy of the project, so the limit is {limit}"
         ))
         .with_help("add files that no step needs to .gitignore")
-        .with_help(
-            "outside a git repository, exclude a directory by adding a .gitignore that contains *",
-        )
         .with_help("pass data as a parameter with `type: dir` or `type: file`");
     files.sort_by_key(|(_, size)| Reverse(*size));
     let largest = files.iter().take(LARGEST_FILES_SHOWN);

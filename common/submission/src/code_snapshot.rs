@@ -1,13 +1,9 @@
 //! The code snapshot of a project: the files that are uploaded to a cluster with a run.
 //!
-//! In a git repository these are the files that git tracks or does not ignore, elsewhere all
-//! non-hidden files. Credentials, secret files and exported runs are included only if git tracks
-//! them. The data of `file` and `dir` parameters is left out.
+//! The module `project_files` decides which files these are.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
-use std::fs::{self, Metadata};
-use std::os::unix::ffi::OsStrExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,16 +16,14 @@ use dagmar_common::record::CodeIdentity;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_storage::code_snapshot::check_size;
-use dagmar_storage::credential_files::is_credential;
+use dagmar_storage::regular_file;
 use dagmar_storage::tree::{
     BlobSink, Entry, EntryKind, PackSize, StoredTree, Tree, TreeWriter, stays_inside,
 };
-use dagmar_storage::{files, is_ignored_dir, regular_file};
-use git2::{Repository, Status, StatusOptions};
-use walkdir::WalkDir;
 
 use crate::code_changes::{Baseline, DeclaredOutputs};
-use crate::git::{self, Checkout, CodeLookup, repository_of};
+use crate::git::{self, Checkout, CodeLookup};
+use crate::project_files::{ProjectFiles, Purpose};
 use crate::{Exclusions, ProjectDir};
 
 /// Maximum number of excluded paths that are listed by name; the rest are counted.
@@ -64,50 +58,48 @@ impl CodeSnapshot {
     }
 
     fn list_without(exclusions: &Exclusions<'_>) -> Result<CodeSnapshot, Error> {
-        let project = exclusions.project;
         let root = exclusions.project.root();
-        let (files, excluded, credentials) = Default::default();
-        let mut listing = Listing {
-            project,
-            exclusions,
-            files,
-            excluded,
-            credentials,
-        };
-        match repository_of(root).map_err(|error| listing_error(&error))? {
-            Some(repository) => listing.add_tracked(&repository, root)?,
-            None => listing.add_visible(root)?,
-        }
-
-        let Listing {
+        let checkout = Checkout::try_open(root).map_err(|error| listing_error(&error))?;
+        let ProjectFiles {
             files,
             mut excluded,
             credentials,
+            unreadable,
+            index_error,
             ..
-        } = listing;
-        let found = files.into_iter().filter_map(|path| {
-            let metadata = fs::symlink_metadata(root.join(&path));
-            // Git lists files that were deleted, too.
-            metadata.ok().map(|metadata| (path, metadata))
-        });
-        let found: Vec<(PathBuf, Metadata)> = found.collect();
+        } = ProjectFiles::list(exclusions, checkout.as_ref(), Purpose::Upload);
+        if let Some(error) = index_error {
+            return Err(listing_error(&error));
+        }
+
+        // Git skips what it cannot read, too.
+        for (path, error) in unreadable {
+            if checkout.is_none() {
+                return Err(Error::storage("read", &root.join(path), &error));
+            }
+            excluded.insert(path);
+        }
+
         check_size(
-            found
+            files
                 .iter()
                 .map(|(path, metadata)| (&**path, metadata.len())),
         )?;
-        let mut paths = Vec::with_capacity(found.len());
-        for (path, metadata) in found {
+        let mut paths = Vec::with_capacity(files.len());
+        for (path, metadata) in files {
+            // The notice must not name a directory whose tracked files are uploaded.
+            for directory in path.ancestors() {
+                excluded.remove(directory);
+            }
+
             let target = metadata
                 .is_symlink()
                 .then(|| fs::read_link(root.join(&path)))
                 .transpose();
             let target = target.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
-
-            // Sockets, pipes and links that leave the project cannot be uploaded.
             if target
                 .as_ref()
-                .map_or(metadata.is_file(), |target| stays_inside(&path, target))
+                .is_none_or(|target| stays_inside(&path, target))
             {
                 paths.push((path, target));
             } else {
@@ -310,132 +302,11 @@ fn listing_error(error: &git2::Error) -> Error {
         .with_detail(error.message())
 }
 
-/// The line of a `.gitignore` that matches exactly this path.
-fn ignore_rule(path: &str) -> String {
-    let escape = |c: char| "\\*?[ ".contains(c).then_some('\\').into_iter().chain([c]);
-    std::iter::once('/')
-        .chain(path.chars().flat_map(escape))
-        .collect()
-}
-
-/// The paths of a project, relative to it.
-struct Listing<'a> {
-    project: &'a ProjectDir,
-    exclusions: &'a Exclusions<'a>,
-    files: BTreeSet<PathBuf>,
-    excluded: BTreeSet<PathBuf>,
-    credentials: BTreeSet<PathBuf>,
-}
-
-impl Listing<'_> {
-    /// Adds a directory as git sees it, including nested repositories.
-    fn add_tracked(&mut self, repository: &Repository, directory: &Path) -> Result<(), Error> {
-        let Some(top) = repository.workdir() else {
-            return self.add_visible(directory);
-        };
-
-        // Git need not list a million files. These rules exist only in memory.
-        for path in self
-            .exclusions
-            .data
-            .iter()
-            .filter_map(|path| path.strip_prefix(top).ok()?.to_str())
-        {
-            repository
-                .add_ignore_rule(&ignore_rule(path))
-                .map_err(|error| listing_error(&error))?;
-        }
-
-        let mut options = StatusOptions::new();
-        options.include_unmodified(true).include_ignored(true);
-        options.include_untracked(true).recurse_untracked_dirs(true);
-        if let Ok(inside) = directory.strip_prefix(top)
-            && inside != Path::new("")
-        {
-            options.pathspec(inside).disable_pathspec_match(true);
-        }
-
-        let statuses = repository.statuses(Some(&mut options));
-        for entry in statuses.map_err(|error| listing_error(&error))?.iter() {
-            let path = top.join(OsStr::from_bytes(entry.path_bytes()));
-            if entry.status().contains(Status::IGNORED) {
-                // Git lists the content of a directory that ignores itself.
-                let parent = path
-                    .parent()
-                    .filter(|parent| *parent != directory && is_ignored_dir(parent));
-                self.exclude(parent.unwrap_or(&path));
-            } else if entry.status().contains(Status::WT_NEW) && self.exclusions.is_private(&path) {
-                self.exclude(&path);
-            } else if entry.status().contains(Status::WT_NEW) && self.is_credential(&path) {
-                self.credentials.extend(self.inside(&path));
-            } else if !path.is_dir() || path.is_symlink() {
-                self.add(&path);
-            } else if let Ok(inner) = Repository::open(&path) {
-                self.add_tracked(&inner, &path)?;
-            } else {
-                self.add_visible(&path)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Adds everything in a directory except hidden files and directories that exclude themselves.
-    fn add_visible(&mut self, directory: &Path) -> Result<(), Error> {
-        let mut entries = WalkDir::new(directory).min_depth(1).into_iter();
-        while let Some(entry) = entries.next() {
-            let entry = entry.map_err(|error| files::walk_error(directory, error))?;
-            let path = entry.path();
-            let is_dir = entry.file_type().is_dir();
-            let is_hidden = entry.file_name().as_bytes().starts_with(b".");
-            if !self.exclusions.is_private(path) && self.is_credential(path) {
-                self.credentials.extend(self.inside(path));
-            } else if is_hidden
-                || self.exclusions.is_data(path)
-                || self.exclusions.is_private(path)
-                || is_dir && is_ignored_dir(path)
-            {
-                self.exclude(path);
-            } else if is_dir {
-                continue;
-            } else {
-                self.add(path);
-            }
-
-            if is_dir {
-                entries.skip_current_dir();
-            }
-        }
-        Ok(())
-    }
-
-    fn is_credential(&self, path: &Path) -> bool {
-        self.inside(path)
-            .is_some_and(|inside| is_credential(self.project.root(), &inside))
-    }
-
-    fn add(&mut self, path: &Path) {
-        self.files.extend(self.inside(path));
-    }
-
-    fn exclude(&mut self, path: &Path) {
-        self.excluded.extend(self.inside(path));
-    }
-
-    /// The path relative to the project. None for the state directory, `.git` and data.
-    fn inside(&self, path: &Path) -> Option<PathBuf> {
-        let is_ours = path.starts_with(self.project.state()) || path.ends_with(".git");
-        let inside = path.strip_prefix(self.project.root()).ok()?;
-        if is_ours || self.exclusions.is_data(path) {
-            return None;
-        }
-        Some(inside.to_owned())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::symlink;
 
+    use git2::Repository;
     use tempfile::TempDir;
 
     use super::*;
@@ -486,6 +357,32 @@ mod tests {
         symlink("/etc/hostname", root.join("data/outside")).unwrap();
         let excluded = ".hidden, data/.c, data/outside, venv";
         check(root, &["a.sh", "data/b", "data/inside"], excluded);
+    }
+
+    #[test]
+    fn the_notice_names_no_directory_with_uploaded_files() {
+        let scratch = TempDir::new().unwrap();
+        let root = scratch.path();
+        write(root, &["build/new", "dist/tracked"]);
+        fs::write(root.join(".gitignore"), "build\ndist\n").unwrap();
+        let repository = Repository::init(root).unwrap();
+        let mut index = repository.index().unwrap();
+        index.add_path(Path::new("dist/tracked")).unwrap();
+        index.write().unwrap();
+        check(root, &[".gitignore", "dist/tracked"], "build");
+    }
+
+    #[test]
+    fn nothing_is_uploaded_from_a_repository_whose_index_is_unreadable() {
+        let scratch = TempDir::new().unwrap();
+        let root = scratch.path();
+        Repository::init(root).unwrap();
+        fs::write(root.join(".git/index"), "damaged").unwrap();
+
+        let project = ProjectDir::new(root, None);
+        let exclusions = Exclusions::of(&project, &Graph::default(), &RunContext::default());
+        let error = CodeSnapshot::list_without(&exclusions).err().unwrap();
+        assert_eq!(error.message, "cannot list the project's files with git");
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub struct Exclusions<'a> {
     pub(crate) project: &'a ProjectDir,
     secrets: BTreeSet<PathBuf>,
     /// Files and directories that steps get as parameters.
-    pub(crate) data: Vec<PathBuf>,
+    data: Vec<PathBuf>,
 }
 
 impl<'a> Exclusions<'a> {
@@ -33,10 +33,6 @@ impl<'a> Exclusions<'a> {
             secrets: secret_paths(project, graph),
             data,
         }
-    }
-
-    pub(crate) fn contains(&self, path: &Path) -> bool {
-        self.is_private(path) || self.is_data(path)
     }
 
     /// Whether a file contains secrets, or is an export of one of this directory's runs.

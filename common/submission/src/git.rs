@@ -16,6 +16,8 @@ use crate::code_snapshot::list_paths;
 
 /// Changed files listed by name; the rest are counted.
 const LISTED_CHANGES_MAX: usize = 20;
+/// The mode of a submodule in the index.
+const SUBMODULE_MODE: u32 = 0o160_000;
 
 /// A lookup of the commit and the changed files, which runs while a snapshot is taken.
 pub(crate) struct CodeLookup {
@@ -53,17 +55,34 @@ impl CodeLookup {
 
 /// A directory as its repository sees it.
 pub(crate) struct Checkout {
+    repository: Repository,
+    /// The directory, relative to the top of the repository.
+    inside: PathBuf,
     /// The files and submodules in the index, relative to the directory.
     pub tracked: HashSet<PathBuf>,
+    pub submodules: HashSet<PathBuf>,
     /// The files with ignore rules that are not in the directory, each after the directory to which
     /// its rules are relative. Later ones take precedence.
     pub outer_ignore_files: Vec<(PathBuf, PathBuf)>,
 }
 
 impl Checkout {
-    /// None if the directory is in no repository, or if its repository ignores it.
+    /// Like [`Self::try_open`], but a repository that cannot be opened counts as none.
     pub fn open(dir: &Path) -> Option<Checkout> {
-        let repository = repository_of(dir).ok()??;
+        Checkout::try_open(dir).ok()?
+    }
+
+    /// None if the directory is in no repository, or if its repository ignores it.
+    pub fn try_open(dir: &Path) -> Result<Option<Checkout>, git2::Error> {
+        Ok(repository_of(dir)?.and_then(|repository| Checkout::of(repository, dir)))
+    }
+
+    /// None unless the directory is the top of a repository.
+    pub fn open_nested(dir: &Path) -> Option<Checkout> {
+        Checkout::of(Repository::open(dir).ok()?, dir)
+    }
+
+    fn of(repository: Repository, dir: &Path) -> Option<Checkout> {
         let top = repository.workdir()?;
         let inside = dir.strip_prefix(top).ok()?;
 
@@ -74,13 +93,23 @@ impl Checkout {
                 .read_tree(&repository.head()?.peel_to_tree()?)
                 .map(|()| index)
         });
-        let index = index.ok()?;
-        let tracked = index.iter().filter_map(|entry| {
-            Path::new(OsStr::from_bytes(&entry.path))
-                .strip_prefix(inside)
-                .ok()
-                .map(Path::to_owned)
-        });
+        let mut tracked = HashSet::new();
+        let mut submodules = HashSet::new();
+        for entry in index.iter().flat_map(Index::iter) {
+            let Ok(path) = Path::new(OsStr::from_bytes(&entry.path)).strip_prefix(inside) else {
+                continue;
+            };
+            tracked.insert(path.to_owned());
+            if entry.mode == SUBMODULE_MODE {
+                submodules.insert(path.to_owned());
+            }
+        }
+
+        // The directory is a submodule that is not checked out.
+        if submodules.contains(Path::new("")) {
+            return None;
+        }
+
         let global = repository
             .config()
             .and_then(|config| config.get_path("core.excludesFile"))
@@ -97,14 +126,28 @@ impl Checkout {
         }
 
         Some(Checkout {
-            tracked: tracked.collect(),
+            repository,
+            inside: inside.to_owned(),
+            tracked,
+            submodules,
             outer_ignore_files,
         })
+    }
+
+    /// Fails if `tracked` is only a guess, from the last commit.
+    pub fn check_index(&self) -> Result<(), git2::Error> {
+        self.repository.index().map(drop)
+    }
+
+    /// Whether the repository ignores a path in the directory, or its rules cannot be read.
+    pub fn may_ignore(&self, path: &Path) -> bool {
+        let ignored = self.repository.is_path_ignored(self.inside.join(path));
+        ignored.unwrap_or(true)
     }
 }
 
 /// The repository that contains a directory; None if it ignores the directory.
-pub(crate) fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
+fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
     let repository = match Repository::discover(directory) {
         Err(error) if error.code() == ErrorCode::NotFound => return Ok(None),
         found => found?,

@@ -35,7 +35,7 @@ use secret_values::SecretValues;
 use crate::code_changes::DeclaredOutputs;
 use crate::code_snapshot::list_paths;
 use crate::git::{self, Checkout, CodeLookup};
-use crate::project_files::{Exceeded, Listing, has_vanished};
+use crate::project_files::{Exceeded, ProjectFiles, Purpose, has_vanished};
 use crate::{Exclusions, ProjectDir};
 
 /// In the state directory.
@@ -98,7 +98,7 @@ fn take(
     let lookup = CodeLookup::start(root);
     let checkout = Checkout::open(root);
     let exclusions = Exclusions::of(project, graph, context);
-    let files = list(root, checkout.as_ref(), &exclusions, limits, gaps)?;
+    let files = list(checkout.as_ref(), &exclusions, limits, gaps)?;
     let is_complete = gaps.unexpected.is_empty();
     let secrets = SecretValues::of(root, graph);
     let has_secret = |path: &Path| {
@@ -141,39 +141,37 @@ fn take(
 
 /// The files to record, sorted by path. None if not even those that git tracks fit.
 fn list(
-    root: &Path,
     checkout: Option<&Checkout>,
     exclusions: &Exclusions<'_>,
     limits: SnapshotLimits,
     gaps: &mut Gaps,
 ) -> Option<Vec<(PathBuf, Metadata)>> {
     let describe = |exceeded| match exceeded {
-        Exceeded::Files => {
-            let files = format_count(limits.files as u64, "file");
+        Exceeded::Files(limit) => {
+            let files = format_count(limit as u64, "file");
             format!("the project has more than {files}, the limit of {FILES_VARIABLE}")
         }
-        Exceeded::StoredBytes => {
-            let size = format_bytes(limits.stored_bytes);
+        Exceeded::StoredBytes(limit) => {
+            let size = format_bytes(limit);
             format!("the project is larger than {size}, the limit of {SIZE_VARIABLE}")
         }
     };
 
-    let mut listing = Listing::new(root, exclusions, limits);
-    let tracked = checkout.map_or(Ok(()), |checkout| listing.add_tracked(checkout));
-    let has_tracked = tracked.is_ok() && !listing.files.is_empty();
-    if let Err(exceeded) = tracked.and_then(|()| listing.add_untracked(checkout)) {
-        if !has_tracked {
+    let ProjectFiles {
+        mut files,
+        unreadable,
+        exceeded,
+        ..
+    } = ProjectFiles::list(exclusions, checkout, Purpose::Record(limits));
+    if let Some(exceeded) = exceeded {
+        if files.is_empty() {
             gaps.add_unexpected(format!("all files ({})", describe(exceeded)));
             return None;
         }
         gaps.add_unexpected(format!("all untracked files ({})", describe(exceeded)));
     }
 
-    let Listing {
-        mut files,
-        mut unreadable,
-        ..
-    } = listing;
+    let mut unreadable: Vec<PathBuf> = unreadable.into_iter().map(|(path, _)| path).collect();
     unreadable.sort();
     if let Some(names) = list_paths(&unreadable) {
         gaps.add_unexpected(format!("{names} (unreadable)"));
@@ -187,8 +185,6 @@ fn list(
     }
 
     files.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
-    // The index still lists the files of a directory that has become a link.
-    files.dedup_by(|(path, _), (previous, _)| path.starts_with(previous));
     Some(files)
 }
 

@@ -53,7 +53,6 @@ impl Fixture {
         let mut gaps = Gaps::default();
         let exclusions = Exclusions::of(&self.project, &Graph::default(), &RunContext::default());
         let Some(files) = list(
-            root,
             Checkout::open(root).as_ref(),
             &exclusions,
             limits,

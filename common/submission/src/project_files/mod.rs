@@ -1,0 +1,473 @@
+//! Lists the files of a project, for an upload or for the record of a run in place (decision 0104).
+//!
+//! Tracked files come from the index of git, and the others from a walk. `git status` would list
+//! the same files, but it cannot be stopped, and it needs a repository.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, FileType, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use dagmar_storage::credential_files::is_credential;
+use dagmar_storage::is_ignored_dir;
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+
+use crate::git::Checkout;
+use crate::in_place_snapshot::SnapshotLimits;
+use crate::{Exclusions, STATE_DIR};
+
+const GIT_DIR: &str = ".git";
+const IGNORE_FILE: &str = ".gitignore";
+/// Never recorded, even if git tracks them.
+const GENERATED_NAMES: [&str; 2] = ["node_modules", "__pycache__"];
+const VIRTUAL_ENVIRONMENT_MARKER: &str = "pyvenv.cfg";
+/// A directory with one of these is a virtual environment or a cache.
+const GENERATED_MARKERS: [&str; 3] = [VIRTUAL_ENVIRONMENT_MARKER, "conda-meta", "CACHEDIR.TAG"];
+/// Outside git, the other hidden directories are taken for the state of tools.
+const CONFIGURATION_DIR: &str = ".config";
+/// Directories and ignored files take time, too. This many count as one file.
+const ENTRIES_PER_FILE: usize = 5;
+const ENTRIES_MIN: usize = 10_000;
+
+/// Decides what a list lacks besides ignored files, data, and untracked files with secrets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// The files leave the machine, and steps get no others. Left out are untracked credentials
+    /// and, outside git, everything hidden.
+    Upload,
+    /// Steps run in place and do not need the list, so it ends at the limits. Left out are
+    /// generated directories and files with secrets, even if git tracks them.
+    Record(SnapshotLimits),
+}
+
+/// A limit that a project exceeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exceeded {
+    Files(usize),
+    StoredBytes(u64),
+}
+
+/// All paths are relative to the project.
+#[derive(Default)]
+pub struct ProjectFiles {
+    /// Regular files and links, sorted by path.
+    pub files: Vec<(PathBuf, Metadata)>,
+    /// What a user may miss. The tracked files in such a directory are still listed.
+    pub excluded: BTreeSet<PathBuf>,
+    /// The credential files that an upload leaves out.
+    pub credentials: BTreeSet<PathBuf>,
+    pub unreadable: Vec<(PathBuf, io::Error)>,
+    /// Why it is not certain which files of an upload are tracked.
+    pub index_error: Option<git2::Error>,
+    /// If set, `files` has only the tracked files, or none if not even those fit.
+    pub exceeded: Option<Exceeded>,
+}
+
+impl ProjectFiles {
+    pub fn list(
+        exclusions: &Exclusions<'_>,
+        checkout: Option<&Checkout>,
+        purpose: Purpose,
+    ) -> ProjectFiles {
+        let mut lister = Lister::new(exclusions, purpose);
+        let exceeded = lister.add_project(checkout).err();
+
+        let mut found = lister.found;
+        found.exceeded = exceeded;
+        found.files.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        // The index still lists the files of a directory that has become a link.
+        found
+            .files
+            .dedup_by(|(path, _), (previous, _)| path.starts_with(previous));
+        found
+    }
+}
+
+struct Lister<'a> {
+    root: &'a Path,
+    exclusions: &'a Exclusions<'a>,
+    purpose: Purpose,
+    /// Whether the project contains the home directory, whose hidden files are private.
+    contains_home: bool,
+    found: ProjectFiles,
+    stored_bytes: u64,
+    entry_count: usize,
+}
+
+/// What applies during the walk of the project, or of a repository in it.
+struct Scope<'a> {
+    /// Where the walk has started, relative to the project.
+    base: &'a Path,
+    checkout: Option<&'a Checkout>,
+    /// Outermost first.
+    rules: Vec<IgnoreFile>,
+}
+
+/// Compiled only when an untracked path needs it.
+struct IgnoreFile {
+    directory: PathBuf,
+    path: PathBuf,
+    compiled: Option<Gitignore>,
+}
+
+/// What becomes of an entry of a directory during the walk.
+enum Verdict {
+    Include,
+    /// A directory with rules of its own.
+    Repository,
+    /// Not worth a mention.
+    Skip,
+    Exclude,
+    Credential,
+}
+
+impl<'a> Lister<'a> {
+    fn new(exclusions: &'a Exclusions<'a>, purpose: Purpose) -> Self {
+        let root = exclusions.project.root();
+        Lister {
+            root,
+            exclusions,
+            purpose,
+            contains_home: std::env::home_dir().is_some_and(|home| home.starts_with(root)),
+            found: ProjectFiles::default(),
+            stored_bytes: 0,
+            entry_count: 0,
+        }
+    }
+
+    fn is_upload(&self) -> bool {
+        self.purpose == Purpose::Upload
+    }
+
+    fn add_project(&mut self, checkout: Option<&Checkout>) -> Result<(), Exceeded> {
+        let base = Path::new("");
+        if let Some(checkout) = checkout {
+            self.add_tracked(base, checkout)
+                .inspect_err(|_| self.found.files.clear())?;
+        }
+
+        let tracked = self.found.files.len();
+        self.add_untracked(base, checkout)
+            .inspect_err(|_| self.found.files.truncate(tracked))
+    }
+
+    fn add_tracked(&mut self, base: &Path, checkout: &Checkout) -> Result<(), Exceeded> {
+        if self.is_upload()
+            && let Err(error) = checkout.check_index()
+        {
+            self.found.index_error = Some(error);
+        }
+
+        let environments: Vec<&Path> = checkout
+            .tracked
+            .iter()
+            .filter(|path| path.ends_with(VIRTUAL_ENVIRONMENT_MARKER))
+            .filter_map(|marker| marker.parent())
+            .filter(|directory| *directory != Path::new(""))
+            .collect();
+        for tracked in checkout.tracked.difference(&checkout.submodules) {
+            let path = base.join(tracked);
+            let is_in_environment = environments.iter().any(|above| tracked.starts_with(above));
+            if self.includes_tracked(&path) && (self.is_upload() || !is_in_environment) {
+                self.add_file(path)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn includes_tracked(&self, path: &Path) -> bool {
+        let location = self.root.join(path);
+        if path.iter().any(is_state) || self.is_state_or_data(&location) {
+            return false;
+        }
+        self.is_upload()
+            || !(path.iter().any(is_generated) || self.exclusions.is_private(&location))
+    }
+
+    fn is_state_or_data(&self, location: &Path) -> bool {
+        location.starts_with(self.exclusions.project.state()) || self.exclusions.is_data(location)
+    }
+
+    /// Adds the files that the index does not list, which include those of submodules.
+    fn add_untracked(&mut self, base: &Path, checkout: Option<&Checkout>) -> Result<(), Exceeded> {
+        self.walk(base, &mut Scope::new(base, checkout))?;
+
+        let Some(checkout) = checkout else {
+            return Ok(());
+        };
+        for submodule in &checkout.submodules {
+            let path = base.join(submodule);
+            let metadata = fs::symlink_metadata(self.root.join(&path));
+            if metadata.is_ok_and(|metadata| metadata.is_dir()) && self.includes_tracked(&path) {
+                self.add_repository(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_repository(&mut self, directory: &Path) -> Result<(), Exceeded> {
+        let checkout = Checkout::open_nested(&self.root.join(directory));
+        if let Some(checkout) = &checkout {
+            self.add_tracked(directory, checkout)?;
+        }
+        self.add_untracked(directory, checkout.as_ref())
+    }
+
+    /// Adds a repository that is not a submodule.
+    fn add_clone(&mut self, directory: PathBuf, outer: &Scope<'_>) -> Result<(), Exceeded> {
+        // In a project outside git, nothing counts as tracked.
+        if outer.checkout.is_none() {
+            return self.add_untracked(&directory, None);
+        }
+
+        let first = self.found.files.len();
+        self.add_repository(&directory)?;
+
+        // An outer rule such as `clone/*` matches all the files, but not their directory.
+        let added = &self.found.files[first..];
+        if self.is_upload() && added.iter().all(|(path, _)| outer.libgit2_ignores(path)) {
+            self.found.files.truncate(first);
+            self.found.excluded.insert(directory);
+        }
+        Ok(())
+    }
+
+    fn walk(&mut self, directory: &Path, scope: &mut Scope<'_>) -> Result<(), Exceeded> {
+        let entries = self.read_directory(directory)?;
+        let has = |name: &str| entries.iter().any(|(other, _)| other.as_os_str() == name);
+        let is_root = directory == Path::new("");
+        if !self.is_upload() && !is_root && GENERATED_MARKERS.into_iter().any(has) {
+            return Ok(());
+        }
+
+        let depth = scope.rules.len();
+        if has(IGNORE_FILE) {
+            let location = self.root.join(directory);
+            let rules = IgnoreFile::new(&location, &location.join(IGNORE_FILE));
+            scope.rules.push(rules);
+        }
+
+        for (name, kind) in entries {
+            let path = directory.join(name);
+            match self.judge(&path, kind, scope) {
+                Verdict::Include if kind.is_dir() => self.walk(&path, scope)?,
+                Verdict::Include => self.add_file(path)?,
+                Verdict::Repository => self.add_clone(path, scope)?,
+                Verdict::Skip => {}
+                Verdict::Exclude => {
+                    self.found.excluded.insert(path);
+                }
+                Verdict::Credential => {
+                    self.found.credentials.insert(path);
+                }
+            }
+        }
+
+        scope.rules.truncate(depth);
+        Ok(())
+    }
+
+    fn judge(&self, path: &Path, kind: FileType, scope: &mut Scope<'_>) -> Verdict {
+        let location = self.root.join(path);
+        let name = path.file_name().unwrap_or_default();
+        let is_dir = kind.is_dir();
+
+        let is_other_state = is_dir && name.as_bytes().starts_with(STATE_DIR.as_bytes());
+        if scope.is_in_index(path, kind)
+            || is_state(name)
+            || is_other_state
+            || self.is_state_or_data(&location)
+        {
+            return Verdict::Skip;
+        }
+
+        if scope.ignores(&location, kind)
+            || self.exclusions.is_private(&location)
+            || (is_dir && is_ignored_dir(&location))
+        {
+            return Verdict::Exclude;
+        }
+
+        let is_in_git = scope.checkout.is_some();
+        let is_hidden = name.as_bytes().starts_with(b".");
+        let is_repository = is_dir && location.join(GIT_DIR).exists() && !scope.tracks_below(path);
+        if self.is_upload() {
+            if scope.libgit2_ignores(path) {
+                return Verdict::Exclude;
+            }
+            // Git may track some files of a directory, so the warning names the others.
+            let is_judged_whole = !is_dir || !is_in_git || is_repository;
+            if is_judged_whole && is_credential(self.root, path) {
+                return Verdict::Credential;
+            }
+            if is_hidden && !is_in_git {
+                return Verdict::Exclude;
+            }
+        } else {
+            let is_tool_state = is_dir && !is_in_git && name != CONFIGURATION_DIR;
+            if is_generated(name) || (is_hidden && (self.contains_home || is_tool_state)) {
+                return Verdict::Exclude;
+            }
+        }
+
+        if is_repository {
+            Verdict::Repository
+        } else {
+            Verdict::Include
+        }
+    }
+
+    fn read_directory(&mut self, directory: &Path) -> Result<Vec<(PathBuf, FileType)>, Exceeded> {
+        let entries = match fs::read_dir(self.root.join(directory)) {
+            Ok(entries) => entries,
+            Err(error) => {
+                self.add_unreadable(directory.to_owned(), error);
+                return Ok(Vec::new());
+            }
+        };
+
+        let mut found = Vec::new();
+        for entry in entries {
+            self.entry_count += 1;
+            self.check_limits()?;
+            match entry.and_then(|entry| Ok((PathBuf::from(entry.file_name()), entry.file_type()?)))
+            {
+                Ok(entry) => found.push(entry),
+                Err(error) => self.add_unreadable(directory.to_owned(), error),
+            }
+        }
+        Ok(found)
+    }
+
+    fn add_file(&mut self, path: PathBuf) -> Result<(), Exceeded> {
+        match fs::symlink_metadata(self.root.join(&path)) {
+            Ok(metadata) if metadata.is_file() || metadata.is_symlink() => {
+                if let Purpose::Record(limits) = self.purpose
+                    && metadata.len() <= limits.file_bytes
+                {
+                    self.stored_bytes = self.stored_bytes.saturating_add(metadata.len());
+                }
+                self.found.files.push((path, metadata));
+            }
+            // A socket, a pipe, or a directory in the place of a tracked file.
+            Ok(_) => {
+                self.found.excluded.insert(path);
+            }
+            Err(error) => self.add_unreadable(path, error),
+        }
+        self.check_limits()
+    }
+
+    fn check_limits(&self) -> Result<(), Exceeded> {
+        let Purpose::Record(limits) = self.purpose else {
+            return Ok(());
+        };
+
+        let entries_max = limits
+            .files
+            .saturating_mul(ENTRIES_PER_FILE)
+            .max(ENTRIES_MIN);
+        if self.found.files.len() > limits.files || self.entry_count > entries_max {
+            Err(Exceeded::Files(limits.files))
+        } else if self.stored_bytes > limits.stored_bytes {
+            Err(Exceeded::StoredBytes(limits.stored_bytes))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn add_unreadable(&mut self, path: PathBuf, error: io::Error) {
+        if !has_vanished(&error) {
+            self.found.unreadable.push((path, error));
+        }
+    }
+}
+
+pub fn has_vanished(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+}
+
+fn is_state(name: &OsStr) -> bool {
+    name == GIT_DIR || name == STATE_DIR
+}
+
+fn is_generated(name: &OsStr) -> bool {
+    GENERATED_NAMES.iter().any(|generated| name == *generated)
+}
+
+impl<'a> Scope<'a> {
+    fn new(base: &'a Path, checkout: Option<&'a Checkout>) -> Self {
+        let rules = checkout
+            .iter()
+            .flat_map(|checkout| &checkout.outer_ignore_files)
+            .map(|(directory, path)| IgnoreFile::new(directory, path))
+            .collect();
+        Scope {
+            base,
+            checkout,
+            rules,
+        }
+    }
+
+    /// The checkout, with a path of the project as it names it.
+    fn locate<'p>(&self, path: &'p Path) -> Option<(&'a Checkout, &'p Path)> {
+        Some((self.checkout?, path.strip_prefix(self.base).ok()?))
+    }
+
+    /// Whether the index has this entry, as a file or as a submodule.
+    fn is_in_index(&self, path: &Path, kind: FileType) -> bool {
+        self.locate(path).is_some_and(|(checkout, path)| {
+            checkout.tracked.contains(path) && checkout.submodules.contains(path) == kind.is_dir()
+        })
+    }
+
+    fn tracks_below(&self, directory: &Path) -> bool {
+        self.locate(directory).is_some_and(|(checkout, directory)| {
+            let mut tracked = checkout.tracked.iter();
+            tracked.any(|path| path != directory && path.starts_with(directory))
+        })
+    }
+
+    fn ignores(&mut self, location: &Path, kind: FileType) -> bool {
+        let mut verdicts = self.rules.iter_mut().rev();
+        verdicts
+            .find_map(|file| file.verdict(location, kind))
+            .unwrap_or(false)
+    }
+
+    /// A second opinion, for files that would leave the machine. `rules` do not know
+    /// `core.ignoreCase`, and end at a line that is not UTF-8.
+    fn libgit2_ignores(&self, path: &Path) -> bool {
+        self.locate(path)
+            .is_some_and(|(checkout, path)| checkout.may_ignore(path))
+    }
+}
+
+impl IgnoreFile {
+    fn new(directory: &Path, path: &Path) -> Self {
+        IgnoreFile {
+            directory: directory.to_owned(),
+            path: path.to_owned(),
+            compiled: None,
+        }
+    }
+
+    /// Whether the path is ignored; None if no rule matches it.
+    fn verdict(&mut self, location: &Path, kind: FileType) -> Option<bool> {
+        let rules = self.compiled.get_or_insert_with(|| {
+            let mut builder = GitignoreBuilder::new(&self.directory);
+            // Opening a named pipe would block. Like git, this skips malformed rules.
+            if self.path.is_file() {
+                builder.add(&self.path);
+            }
+            builder.build().unwrap_or_else(|_| Gitignore::empty())
+        });
+        let matched = rules.matched(location, kind.is_dir());
+        (!matched.is_none()).then(|| matched.is_ignore())
+    }
+}
