@@ -26,6 +26,7 @@ mod private_files;
 mod project;
 mod python_path;
 mod recorded_code;
+mod rehearsal;
 mod restoration;
 mod run_sinks;
 pub mod schedules;

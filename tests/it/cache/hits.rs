@@ -187,6 +187,67 @@ steps:
 }
 
 #[test]
+fn a_plan_counts_every_item_despite_limits_on_concurrency() {
+    let project = TestProject::with(
+        "
+cache: true
+parameters: {all: [a]}
+steps:
+  each:
+    type: map
+    iterate_on: all
+    iterate_as: one
+    max_parallel: 1
+    branch:
+      steps:
+        first: {mutex: database, command: echo first $one}
+        second: {needs: [first], command: echo second $one}
+",
+    );
+    assert_eq!(project.dagmar(&["run"]).code, Some(0));
+
+    let longer = r#"all=["b", "a", "c"]"#;
+    let plan = project.dagmar(&["run", "--dry-run", "-p", longer]).out;
+    for expected in [
+        "first   keeps 1 result, runs for 2 items",
+        "second  keeps 1 result, unknown for the other items",
+    ] {
+        assert!(plan.contains(expected), "{plan}");
+    }
+}
+
+#[test]
+fn a_plan_follows_conditions_and_loops() {
+    let project = TestProject::with(
+        "
+cache: true
+parameters: {x: 1, count: 0, finished: false}
+steps:
+  check: {when: params.x < 5, command: echo checked}
+  again:
+    needs: [check]
+    type: loop
+    max_iterations: 5
+    break_on: finished
+    branch:
+      steps:
+        add:
+          command: 'count=$(($count + 1)); if [ $count = 2 ]; then finished=true; fi'
+          returns: [count, finished]
+  last: {needs: [again], command: echo $count}
+",
+    );
+    assert_eq!(project.dagmar(&["run"]).code, Some(0));
+
+    let plan = project.dagmar(&["run", "--dry-run"]).out;
+    assert_eq!(plan.matches("keeps its result").count(), 2, "{plan}");
+    assert!(plan.contains("keeps its 2 results"), "{plan}");
+
+    let plan = project.dagmar(&["run", "--dry-run", "-p", "x=9"]).out;
+    assert_eq!(plan.matches("is skipped").count(), 3, "{plan}");
+}
+
+#[test]
 fn a_retry_bypasses_the_cache() {
     let project = TestProject::with(&format!(
         "steps: {{s: {{cache: true, command: '{TOKEN}'}}}}"

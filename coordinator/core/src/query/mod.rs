@@ -18,6 +18,7 @@ mod running;
 pub(crate) mod scope;
 mod start;
 mod totals;
+mod unstarted;
 mod wait_reasons;
 mod waits;
 mod worker;

@@ -120,7 +120,7 @@ impl RunRow {
     }
 
     /// The sections of the frames that a running composite may still open.
-    fn future_sections(&self, group: &GroupRow) -> impl Iterator<Item = SectionNo> {
+    pub(super) fn future_sections(&self, group: &GroupRow) -> impl Iterator<Item = SectionNo> {
         let end = match self.mode(group) {
             _ if group.is_truncated() => group.next,
             CompositeMode::Parallel { .. } => group.count,

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::ids::{Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
+use dagmar_common::ids::{
+    Fence, Incarnation, NodeNo, RunNo, SectionNo, Session, WorkerId, WorkerNo,
+};
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::time::{LogTime, Span};
@@ -52,6 +54,8 @@ pub struct WorkerView<'a> {
 pub struct LeaseView {
     pub worker: WorkerNo,
     pub run: RunNo,
+    /// The task's place in the graph.
+    pub task: (SectionNo, NodeNo),
     /// The run was cancelled or timed out, so the worker has to stop this trial.
     pub is_cancelled: bool,
     /// Whether the trial runs in isolation, because its workers were lost repeatedly.
@@ -232,6 +236,7 @@ impl State {
         Some(LeaseView {
             worker: lease.worker,
             run: run.number,
+            task: run.locate(lease.node),
             is_cancelled: is_cancelling || run.stop.is_some(),
             is_isolated: self.scheduler.classes[lease.class as usize].is_isolated,
         })

@@ -1,0 +1,63 @@
+//! The tasks that a run may still start.
+
+use std::collections::BTreeSet;
+
+use dagmar_common::graph::NodeKind;
+use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::record::NodeStatus;
+
+use super::RunView;
+
+impl RunView<'_> {
+    /// The tasks that wait in an open frame, or are part of a frame that may still be opened.
+    pub fn unstarted_tasks(&self) -> BTreeSet<(SectionNo, NodeNo)> {
+        let run = self.run;
+        let graph = self.graph();
+        let mut tasks = BTreeSet::new();
+        let mut unopened: BTreeSet<SectionNo> = BTreeSet::new();
+
+        for frame in run.frames.iter().filter(|frame| !frame.is_free()) {
+            let section = graph.section(frame.section);
+            for node in section.nodes() {
+                let row = run.nodes.get(frame.row(node));
+                if row.status.has_ended() {
+                    continue;
+                }
+
+                let has_started = row.status == NodeStatus::Leased;
+                match section.kind(node) {
+                    NodeKind::Task(_) if !has_started => {
+                        tasks.insert((frame.section, node));
+                    }
+                    NodeKind::Composite(composite) if !has_started => {
+                        unopened.extend(graph.composite(composite).sections());
+                    }
+                    NodeKind::Composite(composite) => {
+                        let group = run.groups.get(row.link);
+                        unopened.extend(run.future_sections(group));
+                        if !group.is_reducing {
+                            unopened.extend(graph.composite(composite).reducer());
+                        }
+                    }
+                    _ => {}
+                }
+            }
+        }
+
+        while let Some(number) = unopened.pop_first() {
+            let section = graph.section(number);
+            for node in section.nodes() {
+                match section.kind(node) {
+                    NodeKind::Task(_) => {
+                        tasks.insert((number, node));
+                    }
+                    NodeKind::Composite(inner) => {
+                        unopened.extend(graph.composite(inner).sections())
+                    }
+                    _ => {}
+                }
+            }
+        }
+        tasks
+    }
+}
