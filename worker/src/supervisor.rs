@@ -16,7 +16,9 @@ use std::time::{Duration, Instant};
 
 use dagmar_storage::files;
 use dagmar_supervisor::procfs;
-use dagmar_supervisor::protocol::{Event, FrameReader, ListedTask, OnClose, Request, RequestBatch};
+use dagmar_supervisor::protocol::{
+    Event, FrameReader, ListedTask, OnClose, Request, RequestBatch, VERSION,
+};
 use dagmar_supervisor::sync::lock;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::process::{Signal, WaitOptions};
@@ -198,7 +200,9 @@ impl SupervisorClient {
         (&socket_end).write_all(hello.bytes())?;
         socket_end.set_read_timeout(Some(ADOPTION_TIMEOUT))?;
         let mut frames = FrameReader::default();
-        let (pid, tasks) = await_list(&socket_end, &mut frames)?;
+        let (pid, tasks) = await_list(&socket_end, &mut frames).inspect_err(|error| {
+            warn!("cannot adopt the previous worker's supervisor; killing its steps: {error}");
+        })?;
         socket_end.set_read_timeout(None)?;
         debug!(
             pid,
@@ -453,7 +457,13 @@ fn await_list(socket: &UnixStream, frames: &mut FrameReader) -> io::Result<(u32,
             Ok(None) => {}
         }
         match frames.read_from(socket) {
-            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            // A supervisor does not answer a request that it cannot read.
+            Ok(0) => {
+                return Err(no_supervisor(format!(
+                    "it closed the connection, so it is exiting, or is of a release without \
+                     protocol version {VERSION}"
+                )));
+            }
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),
         }
@@ -618,5 +628,27 @@ fn kill_all(timeout: Duration, is_target: impl Fn(u32) -> bool) -> usize {
             return killed.len();
         }
         std::thread::sleep(Duration::from_millis(2));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refusal_of(response: &[u8]) -> String {
+        let (socket, mut supervisor) = UnixStream::pair().unwrap();
+        supervisor.write_all(response).unwrap();
+        supervisor.shutdown(Shutdown::Write).unwrap();
+        let error = await_list(&socket, &mut FrameReader::default()).unwrap_err();
+        error.to_string()
+    }
+
+    #[test]
+    fn the_refusal_of_a_supervisor_names_the_protocol_version() {
+        let silence = refusal_of(&[]);
+        assert!(silence.contains("without protocol version"), "{silence}");
+
+        let old_welcome = refusal_of(&[6, 0, 0, 0, 1, 129, 77, 0, 0, 0]);
+        assert!(old_welcome.contains("protocol version 1,"), "{old_welcome}");
     }
 }

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{
     Event, EventBatch, ExitCause, Exited, FrameReader, Limits, ListedTask, OnClose, OutputHeader,
-    ProcessExit, Request, RequestBatch, Spawn, SpawnStage, Started, Stream, Usage, VERSION,
+    ProcessExit, Request, RequestBatch, Spawn, SpawnStage, Started, Stream, Usage,
 };
 
 /// The capacity of a socket.
@@ -149,10 +149,8 @@ pub fn check(bytes: &[u8]) {
     }
 }
 
-/// Checks that a message is written as it was read. Its first byte is the version of the sender;
-/// only output had another form in an older one.
+/// Checks that a message is written as it was read. Its first byte is the version of the sender.
 fn check_body(body: &[u8]) {
-    let is_older = body.first().is_some_and(|version| *version != VERSION);
     if let Ok(request) = Request::decode(body) {
         let mut batch = RequestBatch::default();
         batch.push(&request);
@@ -162,8 +160,6 @@ fn check_body(body: &[u8]) {
     if let Ok(event) = Event::decode(body) {
         let mut batch = EventBatch::default();
         batch.push(&event);
-        let has_old_form = is_older && matches!(event, Event::Output { .. });
-        let is_same = batch.is_empty() || batch.bytes()[LENGTH_BYTES + 1..] == body[1..];
-        assert!(has_old_form || is_same, "{event:?}");
+        assert_eq!(batch.bytes()[LENGTH_BYTES + 1..], body[1..], "{event:?}");
     }
 }

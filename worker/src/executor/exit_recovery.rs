@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dagmar_common::ids::Fence;
-use dagmar_supervisor::protocol::{Event, ExitCause, Exited, FrameReader, OutputHeader, Started};
+use dagmar_supervisor::protocol::{Event, ExitCause, Exited, OutputHeader, Started, unread_file};
 use rustix::fs::{FlockOperation, flock};
 
 use super::journal::JournalEntry;
@@ -48,7 +48,7 @@ pub fn recover(
     let path = config.root.join(FILE);
     let mut started_fences = BTreeSet::new();
     let mut exited_fences = BTreeSet::new();
-    for_each_event(&path, |event| match event {
+    unread_file::read(&path, |event| match event {
         Event::Started(started) => {
             started_fences.insert(Fence(started.fence));
         }
@@ -83,7 +83,7 @@ pub fn recover(
         shared.logs.start(*fence);
         true
     });
-    for_each_event(&path, |event| {
+    unread_file::read(&path, |event| {
         let (Event::Started(Started { fence, .. })
         | Event::Output {
             header: OutputHeader { fence, .. },
@@ -102,20 +102,6 @@ pub fn recover(
             && let Some(trial) = open.get_mut(&outcome.fence)
         {
             trial.outcome = Some(outcome);
-        }
-    }
-}
-
-/// Visits the events in a file. It may be missing, or end in the middle of an event.
-fn for_each_event(path: &Path, mut visit: impl FnMut(Event<'_>)) {
-    let Ok(file) = File::open(path) else { return };
-    let mut frames = FrameReader::default();
-    while frames.read_from(&file).is_ok_and(|bytes| bytes > 0) {
-        while let Ok(Some(body)) = frames.next_body() {
-            match Event::decode(body) {
-                Ok(event) => visit(event),
-                Err(_) => return,
-            }
         }
     }
 }

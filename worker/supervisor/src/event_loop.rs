@@ -23,7 +23,7 @@ use crate::masks::{MaskCache, Masks};
 use crate::outgoing::Outgoing;
 use crate::output::PipeState;
 use crate::procfs::Orphans;
-use crate::protocol::{Event, FrameReader, OnClose, Stream};
+use crate::protocol::{Event, FrameReader, OnClose, Stream, unread_file};
 use crate::spawn::{SpawnError, Spawned};
 use crate::spawners::{FinishedJob, JobOutcome, SpawnPool};
 use crate::task::{Process, Task};
@@ -215,7 +215,7 @@ impl Supervisor {
         let mut file = std::fs::File::from(file);
         for batch in self.outgoing.unread() {
             // Without this file, the last tasks run again.
-            if file.write_all(batch.bytes()).is_err() {
+            if file.write_all(&unread_file::encode(batch)).is_err() {
                 return;
             }
         }

@@ -7,6 +7,10 @@ pub const EXTRA_SPAWN_THREADS: usize = 2;
 /// Longest frame of the protocol; a longer one ends the connection.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
 
+/// Memory that the lengths in one message may claim; a message with more ends the connection. A
+/// list of tasks takes more in memory than in its frame.
+pub const DECODED_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
+
 /// Event bytes buffered for a daemon that does not read. Above it no pipe is read, so tasks that
 /// write are blocked and nothing is lost.
 pub const OUTGOING_BYTES_MAX: usize = 4 << 20;

@@ -3,6 +3,10 @@
 
 use std::ffi::CStr;
 
+use bincode::de::BorrowDecoder;
+use bincode::error::DecodeError;
+use bincode::{BorrowDecode, Encode};
+
 /// An owned list of NUL-terminated strings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PackedStrings(Vec<u8>);
@@ -49,8 +53,17 @@ pub fn is_valid_name(name: &str) -> bool {
 }
 
 /// A borrowed list. The last byte is a NUL unless the list is empty.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode)]
 pub struct PackedView<'a>(&'a [u8]);
+
+impl<'a, 'de: 'a, Context> BorrowDecode<'de, Context> for PackedView<'a> {
+    fn borrow_decode<D: BorrowDecoder<'de, Context = Context>>(
+        decoder: &mut D,
+    ) -> Result<Self, DecodeError> {
+        let bytes = <&[u8]>::borrow_decode(decoder)?;
+        PackedView::from_bytes(bytes).ok_or(DecodeError::Other("a string is not terminated"))
+    }
+}
 
 impl<'a> PackedView<'a> {
     /// None if the last string is not terminated.

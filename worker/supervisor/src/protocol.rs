@@ -1,28 +1,33 @@
-//! The protocol between a worker and its supervisor: numbered messages in length-prefixed frames.
+//! The protocol between a worker and its supervisor: messages in length-prefixed frames.
 //!
-//! A frame is `length u32 | version u8 | kind u8 | fields`, little-endian; the length does not
-//! include itself. Numbers of kinds are never reused. A supervisor outlives an upgrade of its
-//! daemon, so each side reads its own version and the previous one.
-//! There is no checksum, because a socket pair damages nothing.
+//! A frame is `length u32 | version u8 | message`, little-endian; the length does not include
+//! itself. Every version starts like that, so that either side recognises one that it cannot read.
+//! A supervisor outlives an upgrade of its daemon, so each side reads the versions from
+//! [`VERSION_MIN`] on. There is no checksum, because a socket pair damages nothing.
+//!
+//! The order of the fields and variants of a type that derives `Encode` is its form on the wire.
+//! Golden files guard it.
 
-mod decode;
-mod encode;
+mod batches;
+mod encoding;
 mod frames;
 #[cfg(test)]
 mod tests;
+pub mod unread_file;
 
-pub use encode::{EventBatch, RequestBatch};
+pub use batches::{EventBatch, RequestBatch};
+use bincode::{BorrowDecode, Decode, Encode};
 pub use frames::FrameReader;
 
 use crate::packed::PackedView;
 
 /// The version that is written.
-pub const VERSION: u8 = 1;
-/// The oldest version that is read.
-pub const VERSION_MIN: u8 = 1;
+pub const VERSION: u8 = 2;
+/// The oldest version that is read. Version 1 is that of 0.1.0.
+pub const VERSION_MIN: u8 = 2;
 
 /// A message from the daemon.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Request<'a> {
     /// The first message of every connection.
     ///
@@ -115,8 +120,29 @@ pub enum Request<'a> {
     },
 }
 
+impl<'a> Request<'a> {
+    pub fn decode(body: &'a [u8]) -> Result<Self, MalformedFrame> {
+        let request: Self = encoding::decode(strip_version(body)?)?;
+        if request.has_valid_strings() {
+            Ok(request)
+        } else {
+            Err(MalformedFrame::invalid("missing or invalid strings"))
+        }
+    }
+
+    fn has_valid_strings(&self) -> bool {
+        match *self {
+            Request::Hello { mark, .. } => !mark.contains(&0),
+            Request::UseCgroups { parents, .. } => parents.iter().count() == 2,
+            Request::Lock { lock, .. } => lock.iter().count() == 2,
+            Request::Spawn(spawn) => spawn.directory.iter().count() == 1 && !spawn.argv.is_empty(),
+            _ => true,
+        }
+    }
+}
+
 /// Behaviour of the supervisor when the control socket closes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum OnClose {
     /// Kills every task at once.
     Kill,
@@ -126,7 +152,7 @@ pub enum OnClose {
 }
 
 /// A process to start as soon as its CPUs are free.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Spawn<'a> {
     pub fence: u64,
     /// The environment to extend by `additions`; a name must not be in both.
@@ -150,7 +176,7 @@ pub struct Spawn<'a> {
 }
 
 /// When a task is killed. The amounts are for all of its processes together.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Limits {
     /// In bytes.
     pub memory: Option<u64>,
@@ -160,14 +186,14 @@ pub struct Limits {
     pub is_best_effort: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum CgroupVersion {
     V1,
     V2,
 }
 
 /// What the processes of a task have used.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Usage {
     pub cpu_us: u64,
     /// Resident memory in bytes.
@@ -190,7 +216,7 @@ impl Usage {
 }
 
 /// A message from the supervisor.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Event<'a> {
     /// The response to `Hello`.
     Welcome {
@@ -230,8 +256,14 @@ pub enum Event<'a> {
     },
 }
 
+impl<'a> Event<'a> {
+    pub fn decode(body: &'a [u8]) -> Result<Self, MalformedFrame> {
+        encoding::decode(strip_version(body)?)
+    }
+}
+
 /// Origin of a chunk of output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OutputHeader {
     pub fence: u64,
     pub stream: Stream,
@@ -244,7 +276,7 @@ pub struct OutputHeader {
     pub position: u64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Started {
     pub fence: u64,
     pub pid: u32,
@@ -254,7 +286,7 @@ pub struct Started {
     pub boot_us: u64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Exited {
     pub fence: u64,
     pub exit: ProcessExit,
@@ -265,14 +297,14 @@ pub struct Exited {
     pub usage: Usage,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ProcessExit {
     Code(u8),
     Signal(u8),
 }
 
 /// Why a process ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ExitCause {
     Natural,
     TimeLimit,
@@ -290,14 +322,14 @@ pub enum ExitCause {
     ProcessLimit,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Stream {
     Stdout,
     Stderr,
 }
 
 /// The stage at which a spawn failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum SpawnStage {
     Pipes,
     Directory,
@@ -308,7 +340,7 @@ pub enum SpawnStage {
     Lock,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ListedTask {
     pub fence: u64,
     /// None while the task is queued.
@@ -317,8 +349,20 @@ pub struct ListedTask {
     pub cause: ExitCause,
 }
 
+/// The message in the body of a frame, if this build reads its version.
+fn strip_version(body: &[u8]) -> Result<&[u8], MalformedFrame> {
+    let Some((&version, message)) = body.split_first() else {
+        return Err(MalformedFrame::invalid("no version"));
+    };
+    if (VERSION_MIN..=VERSION).contains(&version) {
+        Ok(message)
+    } else {
+        Err(MalformedFrame::Version { found: version })
+    }
+}
+
 /// Bytes that are not a message of this protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MalformedFrame {
     TooLong {
         bytes: usize,
@@ -326,13 +370,18 @@ pub enum MalformedFrame {
     Version {
         found: u8,
     },
-    Kind {
-        found: u8,
+    /// An unknown message, or one with missing, surplus or invalid fields.
+    Invalid {
+        reason: String,
     },
-    /// A message with missing, surplus or invalid fields.
-    Fields {
-        kind: u8,
-    },
+}
+
+impl MalformedFrame {
+    fn invalid(reason: impl std::fmt::Display) -> Self {
+        MalformedFrame::Invalid {
+            reason: reason.to_string(),
+        }
+    }
 }
 
 impl std::fmt::Display for MalformedFrame {
@@ -345,44 +394,9 @@ impl std::fmt::Display for MalformedFrame {
                     "protocol version {found}, expected {VERSION_MIN} to {VERSION}"
                 )
             }
-            MalformedFrame::Kind { found } => write!(f, "an unknown message of kind {found}"),
-            MalformedFrame::Fields { kind } => {
-                write!(f, "a message of kind {kind} with invalid fields")
-            }
+            MalformedFrame::Invalid { reason } => write!(f, "an invalid message: {reason}"),
         }
     }
 }
 
 impl std::error::Error for MalformedFrame {}
-
-/// Message kinds: requests are below 128, events above.
-mod kind {
-    pub const HELLO: u8 = 1;
-    pub const DEFINE_ENVIRONMENT: u8 = 2;
-    pub const REMOVE_ENVIRONMENT: u8 = 3;
-    pub const SPAWN: u8 = 4;
-    pub const STOP: u8 = 5;
-    pub const KILL: u8 = 6;
-    pub const LIST: u8 = 7;
-    pub const SHUTDOWN: u8 = 8;
-    pub const ACKNOWLEDGE: u8 = 9;
-    pub const DEADLINE: u8 = 10;
-    pub const LOCK: u8 = 11;
-    pub const SECRETS: u8 = 12;
-    pub const FORK: u8 = 13;
-    pub const RECALL: u8 = 14;
-    pub const RESIDENT: u8 = 15;
-    pub const AWAIT_RELEASED: u8 = 16;
-    pub const RELEASE_POOL: u8 = 17;
-    pub const USE_CGROUPS: u8 = 18;
-    pub const WELCOME: u8 = 129;
-    pub const STARTED: u8 = 130;
-    pub const OUTPUT: u8 = 131;
-    pub const EXITED: u8 = 132;
-    pub const SPAWN_FAILED: u8 = 133;
-    pub const DEQUEUED: u8 = 134;
-    pub const REJECTED: u8 = 135;
-    pub const TASK_LIST: u8 = 136;
-    pub const FORK_UNAVAILABLE: u8 = 137;
-    pub const POOL_RELEASED: u8 = 138;
-}

@@ -1,4 +1,4 @@
-//! Splits a byte stream into frames.
+//! Frames: bodies in a byte stream, each after its length.
 
 use std::os::fd::AsFd;
 
@@ -10,6 +10,25 @@ use crate::limits::FRAME_BYTES_MAX;
 
 /// Free space offered to each read.
 const READ_RESERVE: usize = 64 << 10;
+
+/// Appends a frame whose body `write_body` appends.
+pub(super) fn append_frame(out: &mut Vec<u8>, write_body: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.extend_from_slice(&[0; 4]);
+    write_body(out);
+    let length = (out.len() - start - 4) as u32;
+    out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+}
+
+/// The bodies of the complete frames in `bytes`.
+pub(super) fn bodies(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (length, rest) = bytes.split_first_chunk::<4>()?;
+        let (body, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        bytes = rest;
+        Some(body)
+    })
+}
 
 /// Received bytes that do not form a complete frame yet.
 #[derive(Debug, Default)]
@@ -31,7 +50,7 @@ impl FrameReader {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The body of the next complete frame: version, kind, fields.
+    /// The body of the next complete frame: its version and its message.
     pub fn next_body(&mut self) -> Result<Option<&[u8]>, MalformedFrame> {
         let Some(head) = self.bytes[self.consumed..].first_chunk::<4>() else {
             return Ok(None);

@@ -1,5 +1,7 @@
 //! Tests of the protocol: round trips, streams cut anywhere, and damaged messages.
 
+use std::path::Path;
+
 use super::*;
 use crate::packed::PackedStrings;
 
@@ -206,7 +208,7 @@ fn golden_requests_decode_wherever_the_stream_is_split() {
         for request in requests.iter() {
             batch.push(request);
         }
-        let golden = dagmar_golden::frozen("supervisor-requests-v1.bin", batch.bytes());
+        let golden = dagmar_golden::frozen("supervisor-requests-v2.bin", batch.bytes());
         for chunk_size in 1..40 {
             let mut frames = FrameReader::default();
             let mut seen = 0;
@@ -230,7 +232,7 @@ fn events_match_the_golden_file() {
     }
     let mut frames = FrameReader::default();
     frames.extend(&dagmar_golden::frozen(
-        "supervisor-events-v1.bin",
+        "supervisor-events-v2.bin",
         batch.bytes(),
     ));
     for event in events() {
@@ -264,23 +266,127 @@ fn take_outputs_keeps_only_output_events() {
 }
 
 #[test]
-fn errors_name_version_kind_and_length() {
-    assert_eq!(
-        Request::decode(&[2, 7]),
-        Err(MalformedFrame::Version { found: 2 })
-    );
-    assert_eq!(
-        Request::decode(&[0, 7]),
-        Err(MalformedFrame::Version { found: 0 })
-    );
-    assert_eq!(
-        Request::decode(&[1, 99]),
-        Err(MalformedFrame::Kind { found: 99 })
-    );
-    assert_eq!(
-        Request::decode(&[1, 7, 0]),
-        Err(MalformedFrame::Fields { kind: 7 })
-    );
+fn golden_messages_of_version_1_are_refused() {
+    let requests = dagmar_golden::released("supervisor-requests-v1.bin");
+    let events = dagmar_golden::released("supervisor-events-v1.bin");
+    for body in frames::bodies(&requests).chain(frames::bodies(&events)) {
+        let refusal = Some(MalformedFrame::Version { found: 1 });
+        assert_eq!(Request::decode(body).err(), refusal);
+        assert_eq!(Event::decode(body).err(), refusal);
+    }
+}
+
+#[test]
+fn the_unread_file_keeps_its_golden_format() {
+    let mut batch = EventBatch::default();
+    for event in events() {
+        batch.push(&event);
+    }
+    let golden = dagmar_golden::released("supervisor-events-v1.bin");
+    // The start, the output and the natural exit follow the welcome.
+    let expected: Vec<&[u8]> = frames::bodies(&golden).skip(1).take(3).collect();
+    let written = unread_file::encode(&batch);
+    assert_eq!(frames::bodies(&written).collect::<Vec<_>>(), expected);
+
+    let path = Path::new(dagmar_golden::DIRECTORY).join("supervisor-events-v1.bin");
+    let mut read = EventBatch::default();
+    unread_file::read(&path, |event| read.push(&event));
+    let read_events: Vec<Event<'_>> = read.events().collect();
+    assert_eq!(read_events[..], events()[1..4]);
+}
+
+fn is_invalid<T>(decoded: Result<T, MalformedFrame>) -> bool {
+    matches!(decoded, Err(MalformedFrame::Invalid { .. }))
+}
+
+fn body_of(request: &Request<'_>) -> Vec<u8> {
+    let mut batch = RequestBatch::default();
+    batch.push(request);
+    batch.bytes()[4..].to_vec()
+}
+
+#[test]
+fn requests_with_invalid_strings_are_refused() {
+    let one = packed(&["/tmp"]);
+    let two = packed(&["/tmp", "/var"]);
+    let mut invalid = vec![
+        Request::Hello {
+            on_close: OnClose::Kill,
+            cpu_millis: 0,
+            mark: b"a\0b",
+        },
+        Request::UseCgroups {
+            version: CgroupVersion::V1,
+            parents: one.view(),
+        },
+        Request::Lock {
+            fence: 7,
+            lock: one.view(),
+        },
+    ];
+    for (directory, argv) in [
+        (two.view(), one.view()),
+        (one.view(), PackedView::default()),
+    ] {
+        invalid.push(Request::Spawn(Spawn {
+            fence: 7,
+            environment: 3,
+            additions: PackedView::default(),
+            directory,
+            argv,
+            time_limit_us: None,
+            grace_us: 0,
+            output_max: 0,
+            exclusive: false,
+            cpu_millis: 0,
+            limits: Limits::default(),
+        }));
+    }
+    for request in invalid {
+        let body = body_of(&request);
+        assert!(is_invalid(Request::decode(&body)), "{request:?}");
+    }
+
+    let mut unterminated = body_of(&Request::Secrets {
+        fence: 7,
+        values: one.view(),
+    });
+    *unterminated.last_mut().unwrap() = b'x';
+    assert!(is_invalid(Request::decode(&unterminated)));
+}
+
+#[test]
+fn a_hostile_length_is_refused_before_it_is_allocated() {
+    for empty in [Event::TaskList(Vec::new()), output(Stream::Stdout, b"")] {
+        let mut batch = EventBatch::default();
+        batch.push(&empty);
+        // Both messages end with their length.
+        let head = &batch.bytes()[4..batch.bytes().len() - 8];
+        for length in [1_u64, 1 << 50, u64::MAX] {
+            let mut body = head.to_vec();
+            body.extend(length.to_le_bytes());
+            assert!(is_invalid(Event::decode(&body)), "{length}");
+        }
+    }
+}
+
+#[test]
+fn other_versions_unknown_kinds_and_wrong_lengths_are_refused() {
+    let list = body_of(&Request::List);
+    for found in [VERSION_MIN - 1, VERSION + 1] {
+        let mut body = list.clone();
+        body[0] = found;
+        assert_eq!(
+            Request::decode(&body),
+            Err(MalformedFrame::Version { found })
+        );
+    }
+
+    assert!(is_invalid(Request::decode(&[])));
+    assert!(is_invalid(Request::decode(&[VERSION, 99, 0, 0, 0])));
+    let mut with_surplus = list;
+    with_surplus.push(0);
+    assert!(is_invalid(Request::decode(&with_surplus)));
 
     let mut frames = FrameReader::default();
     frames.extend(&u32::MAX.to_le_bytes());
@@ -298,9 +404,7 @@ fn decoding_arbitrary_bytes_never_panics() {
     let mut bodies: Vec<Vec<u8>> = Vec::new();
     with_requests(|requests| {
         for request in requests {
-            let mut batch = RequestBatch::default();
-            batch.push(request);
-            bodies.push(batch.bytes()[4..].to_vec());
+            bodies.push(body_of(request));
         }
     });
     for event in events() {
