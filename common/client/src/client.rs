@@ -39,8 +39,7 @@ use dagmar_common::record::watch::{
 use dagmar_common::record::{Submission, display};
 use dagmar_common::step_path::{format_step_path, to_dot_path};
 use dagmar_proto::convert::{
-    MalformedMessage, from_status, is_transport_error, list_request, request_id_bytes,
-    submit_request,
+    MalformedMessage, from_status, is_transport_error, request_id_bytes, submit_request,
 };
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
@@ -714,7 +713,7 @@ impl RunService for Client {
     }
 
     fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
-        let request = list_request(query);
+        let request = v1::ListRunsRequest::from(query);
         let page = self.call_with_retries(1, || {
             let request = request.clone();
             self.call(async |mut rpc| rpc.list_runs(request).await)

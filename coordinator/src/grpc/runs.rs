@@ -15,12 +15,13 @@ use dagmar_common::limits::RUN_CONTEXT_NAME_BYTES_MAX;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::retry::MarkSucceeded;
 use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::watch::{LogQuery, WatchDetail};
 use dagmar_common::record::{RunLogEntry, Submission};
 use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_daemon::panics::isolated;
 use dagmar_evaluator::Evaluator;
-use dagmar_proto::convert::{list_query, request_id, submission, to_status};
+use dagmar_proto::convert::{request_id, submission, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramServiceServer;
 use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
@@ -185,7 +186,7 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::ListRunsRequest>,
     ) -> Result<Response<v1::ListRunsResponse>, Status> {
-        let query = list_query(request.into_inner()).map_err(malformed_status)?;
+        let query = ListRunsQuery::try_from(request.into_inner()).map_err(malformed_status)?;
         let page = self.blocking(move |runs| runs.list(&query)).await?;
         Ok(Response::new((&page).into()))
     }

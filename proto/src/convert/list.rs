@@ -1,70 +1,81 @@
 //! Conversion of run list queries.
 
-use dagmar_common::ids::RunId;
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 
-use super::MalformedMessage;
-use super::scalars::{
-    duration, run_state_from_wire, run_state_to_wire, run_status_from_wire, run_status_to_wire,
-    timestamp, values_from_wire, values_to_wire, wall_time,
-};
+use super::fields::wire_struct;
+use super::scalars::{duration, timestamp, wall_time};
 use crate::v1;
 
-/// The default page size.
-const PAGE_SIZE_DEFAULT: u32 = 100;
-const PAGE_SIZE_MAX: u32 = 1_000;
-
-pub fn list_query(request: v1::ListRunsRequest) -> Result<ListRunsQuery, MalformedMessage> {
-    let limit = if request.page_size == 0 {
-        PAGE_SIZE_DEFAULT
-    } else {
-        request.page_size
-    };
-
-    let statuses = request.statuses.into_iter().map(run_status_from_wire);
-    Ok(ListRunsQuery {
-        statuses: statuses.collect::<Result<_, _>>()?,
-        states: request
-            .states
-            .into_iter()
-            .map(run_state_from_wire)
-            .collect::<Result<_, _>>()?,
-        pipeline: request.pipeline,
-        match_file_names: request.match_file_names,
-        search: request.search,
-        parameters: request.parameters.into_iter().collect(),
-        include_parameters: request.include_parameters,
-        tag: request.tag,
-        since: request.since.as_ref().map(wall_time),
-        until: request.until.as_ref().map(wall_time),
-        limit: limit.min(PAGE_SIZE_MAX) as usize,
-        page_token: request.page_token,
-    })
+wire_struct! {
+    ListRunsQuery <=> ListRunsRequest {
+        statuses,
+        states,
+        pipeline,
+        match_file_names,
+        tag,
+        since,
+        until,
+        search,
+        parameters,
+        include_parameters,
+        limit => page_size with page_size,
+        page_token,
+    }
 }
 
-pub fn list_request(query: &ListRunsQuery) -> v1::ListRunsRequest {
-    v1::ListRunsRequest {
-        page_size: u32::try_from(query.limit).unwrap_or(PAGE_SIZE_MAX),
-        page_token: query.page_token.clone(),
-        statuses: query
-            .statuses
-            .iter()
-            .map(|status| run_status_to_wire(*status))
-            .collect(),
-        states: query
-            .states
-            .iter()
-            .map(|state| run_state_to_wire(*state))
-            .collect(),
-        pipeline: query.pipeline.clone(),
-        match_file_names: query.match_file_names,
-        search: query.search.clone(),
-        parameters: query.parameters.clone().into_iter().collect(),
-        include_parameters: query.include_parameters,
-        tag: query.tag.clone(),
-        since: query.since.map(timestamp),
-        until: query.until.map(timestamp),
+mod page_size {
+    use crate::convert::MalformedMessage;
+
+    const DEFAULT: u32 = 100;
+    const MAX: u32 = 1_000;
+
+    pub fn to_wire(limit: &usize) -> u32 {
+        u32::try_from(*limit).unwrap_or(MAX)
+    }
+
+    pub fn from_wire(size: u32, _name: &str) -> Result<usize, MalformedMessage> {
+        let limit = if size == 0 { DEFAULT } else { size.min(MAX) };
+        Ok(limit as usize)
+    }
+}
+
+wire_struct! {
+    RunPage <=> ListRunsResponse {
+        runs,
+        next_page_token,
+        parameters with parameters_by_run,
+    }
+}
+
+mod parameters_by_run {
+    use std::collections::{BTreeMap, HashMap};
+    use std::sync::Arc;
+
+    use dagmar_common::ids::RunId;
+    use dagmar_common::value::Value;
+
+    use crate::convert::MalformedMessage;
+    use crate::convert::scalars::{values_from_wire, values_to_wire};
+    use crate::v1;
+
+    type ParametersByRun = BTreeMap<RunId, Vec<(Arc<str>, Value)>>;
+
+    pub fn to_wire(runs: &ParametersByRun) -> HashMap<String, v1::RunParameters> {
+        let entries = runs.iter().map(|(run, parameters)| {
+            let values = values_to_wire(parameters);
+            (run.to_string(), v1::RunParameters { values })
+        });
+        entries.collect()
+    }
+
+    pub fn from_wire(
+        runs: HashMap<String, v1::RunParameters>,
+        _name: &str,
+    ) -> Result<ParametersByRun, MalformedMessage> {
+        runs.into_iter()
+            .map(|(run, parameters)| Ok((RunId::new(&run), values_from_wire(parameters.values)?)))
+            .collect()
     }
 }
 
@@ -106,46 +117,6 @@ impl From<v1::EstimateEndTimeResponse> for Option<Eta> {
             earliest: wall_time(&earliest),
             latest: wall_time(&latest),
             runs,
-        })
-    }
-}
-
-impl From<&RunPage> for v1::ListRunsResponse {
-    fn from(page: &RunPage) -> Self {
-        let runs = page.runs.iter().map(Into::into).collect();
-        let parameters = page.parameters.iter().map(|(run, values)| {
-            (
-                run.to_string(),
-                v1::RunParameters {
-                    values: values_to_wire(values),
-                },
-            )
-        });
-        let next_page_token = page.next_page_token.clone();
-        v1::ListRunsResponse {
-            runs,
-            next_page_token,
-            parameters: parameters.collect(),
-        }
-    }
-}
-
-impl TryFrom<v1::ListRunsResponse> for RunPage {
-    type Error = MalformedMessage;
-
-    fn try_from(response: v1::ListRunsResponse) -> Result<Self, MalformedMessage> {
-        let parameters = response
-            .parameters
-            .into_iter()
-            .map(|(run, parameters)| Ok((RunId::new(&run), values_from_wire(parameters.values)?)));
-        Ok(RunPage {
-            runs: response
-                .runs
-                .into_iter()
-                .map(TryInto::try_into)
-                .collect::<Result<_, _>>()?,
-            next_page_token: response.next_page_token,
-            parameters: parameters.collect::<Result<_, MalformedMessage>>()?,
         })
     }
 }

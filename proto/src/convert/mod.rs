@@ -3,6 +3,7 @@
 mod blob;
 mod context;
 mod error;
+mod fields;
 mod list;
 mod queue;
 mod run;
@@ -15,7 +16,6 @@ mod worker;
 pub use blob::{blob_chunk_from_wire, blob_chunks, digest_bytes, digests};
 pub use context::submitted_context;
 pub use error::{from_status, is_transport_error, to_status};
-pub use list::{list_query, list_request};
 pub use run::{submission, submit_request};
 pub use scalars::{
     attempt_status_to_wire, duration, edge_kind_to_wire, enforcement_from_wire,

@@ -10,12 +10,11 @@ use dagmar_common::record::{
 use dagmar_common::step_path::{format_step_path, to_dot_path};
 
 use super::MalformedMessage;
+use super::fields::{required_field, wire_field, wire_struct};
 use super::scalars::{
-    attempt_status_from_wire, attempt_status_to_wire, digest, duration, exit_reason_from_wire,
-    exit_reason_to_wire, named_value, node_status_from_wire, node_status_to_wire, output_key,
-    request_id, request_id_bytes, required, run_state_from_wire, run_state_to_wire,
-    run_status_from_wire, run_status_to_wire, span, timestamp, values_from_wire, values_to_wire,
-    wall_time,
+    digest, named_value, node_status_from_wire, node_status_to_wire, output_key, request_id,
+    request_id_bytes, required, run_state_from_wire, run_state_to_wire, run_status_from_wire,
+    run_status_to_wire, timestamp, values_from_wire, values_to_wire, wall_time,
 };
 use crate::v1;
 
@@ -123,6 +122,8 @@ impl TryFrom<v1::RunSummary> for RunSummary {
         })
     }
 }
+
+wire_field! { RunSummary => v1::RunSummary, |run| run.into(), |run| run.try_into() }
 
 impl From<&RunRecord> for v1::RunRecord {
     fn from(record: &RunRecord) -> Self {
@@ -314,43 +315,20 @@ impl TryFrom<v1::ApprovalDecision> for ApprovalDecision {
     }
 }
 
-impl From<&AttemptRecord> for v1::AttemptRecord {
-    fn from(attempt: &AttemptRecord) -> Self {
-        v1::AttemptRecord {
-            number: attempt.number,
-            status: attempt_status_to_wire(attempt.status),
-            exit_reason: attempt.reason.map(exit_reason_to_wire),
-            start_time: Some(timestamp(attempt.started_at)),
-            duration: Some(duration(attempt.duration)),
-            worker: attempt.worker.to_string(),
-            log: attempt.log.map(Into::into),
-            last_lines: attempt.last_lines.to_string(),
-            usage: attempt.usage.map(Into::into),
-            parameters: values_to_wire(&attempt.parameters),
-            grant_index: attempt.grant_index.0,
-            record_index: attempt.record_index.0,
-        }
-    }
-}
-
-impl TryFrom<v1::AttemptRecord> for AttemptRecord {
-    type Error = MalformedMessage;
-
-    fn try_from(message: v1::AttemptRecord) -> Result<Self, MalformedMessage> {
-        Ok(AttemptRecord {
-            number: message.number,
-            status: attempt_status_from_wire(message.status)?,
-            reason: message.exit_reason.map(exit_reason_from_wire).transpose()?,
-            started_at: wall_time(&required(message.start_time, "start_time")?),
-            duration: span(&required(message.duration, "duration")?),
-            worker: message.worker.into(),
-            log: message.log.map(Into::into),
-            last_lines: message.last_lines.into(),
-            usage: message.usage.map(Into::into),
-            parameters: values_from_wire(message.parameters)?,
-            grant_index: LogIndex(message.grant_index),
-            record_index: LogIndex(message.record_index),
-        })
+wire_struct! {
+    AttemptRecord <=> AttemptRecord {
+        number,
+        status,
+        reason => exit_reason,
+        started_at => start_time with required_field,
+        duration with required_field,
+        worker,
+        log,
+        last_lines,
+        usage,
+        parameters,
+        grant_index,
+        record_index,
     }
 }
 

@@ -1,10 +1,11 @@
 //! Conversion of times, enums, values and ids, which all messages share.
 
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::graph::{EdgeKind, StepKind};
-use dagmar_common::ids::{Digest, Fence, RequestId};
+use dagmar_common::ids::{Digest, Fence, LogIndex, RequestId};
 use dagmar_common::lease::{ExitReason, LeaseState, LeaseVerdict, LogRange, OutputSource};
 use dagmar_common::member::Role;
 use dagmar_common::output::{OutputId, OutputKind};
@@ -14,7 +15,43 @@ use dagmar_common::usage::{Enforcement, ResourceUsage};
 use dagmar_common::value::Value;
 
 use super::MalformedMessage;
+use super::fields::{WireField, wire_field};
 use crate::v1;
+
+wire_field! { bool => bool, |flag| *flag, |flag| Ok(flag) }
+wire_field! { u32 => u32, |number| *number, |number| Ok(number) }
+wire_field! { u64 => u64, |number| *number, |number| Ok(number) }
+wire_field! { String => String, |text| text.clone(), |text| Ok(text) }
+wire_field! { Arc<str> => String, |text| text.to_string(), |text| Ok(text.into()) }
+wire_field! { LogIndex => u64, |index| index.0, |index| Ok(LogIndex(index)) }
+wire_field! { WallTime => prost_types::Timestamp, |at| timestamp(*at), |at| Ok(wall_time(&at)) }
+wire_field! { Span => prost_types::Duration, |time| duration(*time), |time| Ok(span(&time)) }
+wire_field! { NodeCounts => v1::NodeCounts, |counts| (*counts).into(), |counts| Ok(counts.into()) }
+wire_field! { LogRange => v1::LogRange, |range| (*range).into(), |range| Ok(range.into()) }
+
+wire_field! {
+    ResourceUsage => v1::ResourceUsage,
+    |usage| (*usage).into(),
+    |usage| Ok(usage.into())
+}
+
+wire_field! {
+    ExitReason => v1::ExitReason,
+    |reason| exit_reason_to_wire(*reason),
+    |reason| exit_reason_from_wire(reason)
+}
+
+wire_field! {
+    (Arc<str>, Value) => v1::NamedValue,
+    |pair| named_value(&pair.0, &pair.1),
+    |pair| Ok((output_key(pair.kind, &pair.name)?, parse_json(&pair.json)?))
+}
+
+wire_field! {
+    BTreeMap<String, String> => HashMap<String, String>,
+    |map| map.clone().into_iter().collect(),
+    |map| Ok(map.into_iter().collect())
+}
 
 pub fn timestamp(at: WallTime) -> prost_types::Timestamp {
     let seconds = at.0.div_euclid(1_000_000);
@@ -122,10 +159,7 @@ pub(super) fn values_to_wire(pairs: &[(Arc<str>, Value)]) -> Vec<v1::NamedValue>
 pub(super) fn values_from_wire(
     pairs: Vec<v1::NamedValue>,
 ) -> Result<Vec<(Arc<str>, Value)>, MalformedMessage> {
-    pairs
-        .into_iter()
-        .map(|pair| Ok((output_key(pair.kind, &pair.name)?, parse_json(&pair.json)?)))
-        .collect()
+    WireField::from_wire(pairs)
 }
 
 pub(super) fn parse_json(text: &str) -> Result<Value, MalformedMessage> {
@@ -190,6 +224,8 @@ macro_rules! wire_enum {
                 _ => Err(MalformedMessage($field)),
             }
         }
+
+        wire_field! { $ours => i32, |value| $to(*value), |number| $from(number) }
     };
 }
 

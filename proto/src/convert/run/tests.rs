@@ -4,7 +4,9 @@ use dagmar_common::context::RunContext;
 use dagmar_common::ids::{Digest, Fence, LogIndex, RequestId};
 use dagmar_common::lease::{ExitReason, LogRange};
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::watch::{AttemptEnd, RunChange, StepChange};
+use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
+use dagmar_common::record::timeline::TimelineRow;
+use dagmar_common::record::watch::{AttemptEnd, RunChange, RunProgress, StepChange, StepProgress};
 use dagmar_common::record::{AttemptStatus, NodeCounts, NodeStatus, RunStatus};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
@@ -154,6 +156,84 @@ fn changes_round_trip() {
             Ok(change)
         );
     }
+}
+
+#[test]
+fn a_timeline_row_has_a_step_path_and_each_time_under_its_name() {
+    let step = node(ExitReason::TimeLimit);
+    let row = TimelineRow {
+        path: step.path,
+        ready_at: Some(WallTime(1_000_000)),
+        started_at: Some(WallTime(2_000_000)),
+        ended_at: Some(WallTime(3_000_000)),
+        attempts: step.attempts,
+        outputs: step.outputs,
+        ..TimelineRow::default()
+    };
+
+    let message = v1::TimelineRow::from(&row);
+    assert_eq!(message.path, "m[1].w");
+    let times = [message.ready_time, message.start_time, message.end_time];
+    assert_eq!(times.map(|time| time.unwrap().seconds), [1, 2, 3]);
+    assert_eq!(TimelineRow::try_from(message), Ok(row));
+}
+
+#[test]
+fn progress_round_trips_and_a_missing_field_is_named() {
+    let step = StepProgress {
+        name: "m.1.inner".into(),
+        status: NodeStatus::Leased,
+        attempt: 1,
+        started_at: Some(WallTime(5)),
+        duration: None,
+        is_map: true,
+        frame_count: 4,
+        succeeded_frame_count: 2,
+        failed_frame_count: 1,
+        counts: record().counts,
+        reason: "".into(),
+        is_cached: false,
+    };
+    let progress = RunProgress {
+        summary: RunSummary::of(&record(), "p"),
+        steps: Vec::new(),
+        omitted_step_count: 3,
+        nested_maps: vec![step],
+    };
+
+    let mut message = v1::GetProgressResponse::from(&progress);
+    assert_eq!(message.nested_maps[0].name, "m[1].inner");
+    assert_eq!(RunProgress::try_from(message.clone()), Ok(progress));
+
+    message.nested_maps[0].counts = None;
+    assert_eq!(
+        RunProgress::try_from(message),
+        Err(MalformedMessage("counts"))
+    );
+}
+
+#[test]
+fn lists_round_trip_with_a_bounded_page_size() {
+    let query_of = |limit| ListRunsQuery {
+        statuses: vec![RunStatus::Failed],
+        since: Some(WallTime(5)),
+        parameters: [("n".to_owned(), "4".to_owned())].into(),
+        limit,
+        ..ListRunsQuery::default()
+    };
+    for (limit, expected) in [(0, 100), (7, 7), (5_000, 1_000), (usize::MAX, 1_000)] {
+        let message = v1::ListRunsRequest::from(&query_of(limit));
+        assert_eq!(ListRunsQuery::try_from(message), Ok(query_of(expected)));
+    }
+
+    let run = record();
+    let page = RunPage {
+        runs: vec![RunSummary::of(&run, "p")],
+        next_page_token: "next".into(),
+        parameters: [(run.run_id, run.initial_parameters)].into(),
+    };
+    let message = v1::ListRunsResponse::from(&page);
+    assert_eq!(RunPage::try_from(message), Ok(page));
 }
 
 #[test]

@@ -1,0 +1,145 @@
+//! Derives both conversions between one of our structs and its message from a table of its fields.
+
+use super::MalformedMessage;
+
+/// A type that always has the same form in a message.
+pub trait WireField: Sized {
+    type Wire;
+
+    fn to_wire(&self) -> Self::Wire;
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, MalformedMessage>;
+}
+
+/// Implements [`WireField`] with an expression for each direction.
+macro_rules! wire_field {
+    ($ours:ty => $wire:ty, |$value:ident| $to:expr, |$message:ident| $from:expr) => {
+        impl $crate::convert::fields::WireField for $ours {
+            type Wire = $wire;
+
+            fn to_wire(&self) -> $wire {
+                let $value = self;
+                $to
+            }
+
+            fn from_wire($message: $wire) -> Result<Self, $crate::convert::MalformedMessage> {
+                $from
+            }
+        }
+    };
+}
+pub(super) use wire_field;
+
+/// Implements `From<&Ours>` for the message, and `TryFrom<Message>` and [`WireField`] for our struct.
+/// It compiles only if the table has every field of both.
+///
+/// A row is `field [=> name in the message] [with module]`. The module converts the field instead of
+/// [`plain`].
+macro_rules! wire_struct {
+    ($ours:ident <=> $wire:ident {
+        $($field:ident $(=> $renamed:ident)? $(with $module:ident)?,)+
+    }) => {
+        // Of each pair, the first that is present counts.
+        $crate::convert::fields::wire_struct! {
+            @rows $ours $wire $({ $field [$($renamed)? $field] [$($module)? plain] })+
+        }
+    };
+    (@rows $ours:ident $wire:ident $({
+        $field:ident [$name:ident $($own_name:ident)?] [$module:ident $($default:ident)?]
+    })+) => {
+        impl From<&$ours> for $crate::v1::$wire {
+            fn from(value: &$ours) -> Self {
+                use $crate::convert::fields::plain;
+                Self {
+                    $($name: $module::to_wire(&value.$field),)+
+                }
+            }
+        }
+
+        impl TryFrom<$crate::v1::$wire> for $ours {
+            type Error = $crate::convert::MalformedMessage;
+
+            fn try_from(message: $crate::v1::$wire) -> Result<Self, Self::Error> {
+                use $crate::convert::fields::plain;
+                Ok(Self {
+                    $($field: $module::from_wire(message.$name, stringify!($name))?,)+
+                })
+            }
+        }
+
+        $crate::convert::fields::wire_field! {
+            $ours => $crate::v1::$wire, |value| value.into(), |message| message.try_into()
+        }
+    };
+}
+pub(super) use wire_struct;
+
+impl<T: WireField> WireField for Option<T> {
+    type Wire = Option<T::Wire>;
+
+    fn to_wire(&self) -> Self::Wire {
+        self.as_ref().map(T::to_wire)
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, MalformedMessage> {
+        wire.map(T::from_wire).transpose()
+    }
+}
+
+impl<T: WireField> WireField for Vec<T> {
+    type Wire = Vec<T::Wire>;
+
+    fn to_wire(&self) -> Self::Wire {
+        self.iter().map(T::to_wire).collect()
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, MalformedMessage> {
+        wire.into_iter().map(T::from_wire).collect()
+    }
+}
+
+/// A field whose type determines its form.
+pub mod plain {
+    use super::{MalformedMessage, WireField};
+
+    pub fn to_wire<T: WireField>(value: &T) -> T::Wire {
+        value.to_wire()
+    }
+
+    pub fn from_wire<T: WireField>(wire: T::Wire, _name: &str) -> Result<T, MalformedMessage> {
+        T::from_wire(wire)
+    }
+}
+
+/// A field that proto3 makes optional and this API requires.
+pub mod required_field {
+    use super::{MalformedMessage, WireField};
+
+    pub fn to_wire<T: WireField>(value: &T) -> Option<T::Wire> {
+        Some(value.to_wire())
+    }
+
+    pub fn from_wire<T: WireField>(
+        wire: Option<T::Wire>,
+        name: &'static str,
+    ) -> Result<T, MalformedMessage> {
+        T::from_wire(wire.ok_or(MalformedMessage(name))?)
+    }
+}
+
+/// A dot path, which messages hold as a step path.
+pub mod step_path {
+    use std::sync::Arc;
+
+    use dagmar_common::step_path::{format_step_path, to_dot_path};
+
+    use super::MalformedMessage;
+
+    pub fn to_wire(dot_path: &str) -> String {
+        format_step_path(dot_path)
+    }
+
+    pub fn from_wire(path: String, _name: &str) -> Result<Arc<str>, MalformedMessage> {
+        Ok(to_dot_path(&path).into())
+    }
+}
