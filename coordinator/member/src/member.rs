@@ -398,6 +398,7 @@ impl<T, L> Member<T, L> {
     }
 
     /// Panics if an invariant of the leader that must hold between two turns is broken.
+    #[cfg(debug_assertions)]
     pub fn check(&self) {
         if let Some(leadership) = &self.leadership {
             leadership.check();

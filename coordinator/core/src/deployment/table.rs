@@ -273,6 +273,7 @@ impl Deployments {
         Deployments { rows, index }
     }
 
+    #[cfg(any(test, debug_assertions))]
     pub(crate) fn is_index_consistent(&self) -> bool {
         self.index == Deployments::from_rows(self.rows.clone()).index
     }

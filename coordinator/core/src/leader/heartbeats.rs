@@ -254,6 +254,7 @@ impl Leader {
     }
 
     /// Panics if an invariant between two turns is broken.
+    #[cfg(any(test, debug_assertions))]
     pub fn check(&self) {
         for (stream, session) in &self.sessions {
             let hello_received = matches!(session.phase, SessionPhase::HelloReceived(_));

@@ -2,7 +2,8 @@
 
 pub(crate) mod archived;
 pub(crate) mod budget;
-pub(crate) mod check;
+#[cfg(any(test, debug_assertions))]
+mod check;
 pub(crate) mod composite;
 pub(crate) mod cow_table;
 pub(crate) mod fifo;

@@ -1,4 +1,5 @@
-//! The invariants of the whole state, for tests and the simulator.
+//! The invariants of the whole state, for tests, the fuzzer and the simulator. Release builds omit
+//! them.
 
 mod budgets;
 mod deployments;
