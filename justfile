@@ -49,7 +49,7 @@ lint:
     cargo deny check --allow duplicate bans licenses sources
     cargo clippy --workspace --all-targets -- -D warnings
 
-# Regenerate the pages in docs/reference from the source
+# Regenerate the pages in docs/reference, and the Python options of a task, from the source
 generate:
     DAGMAR_WRITE_PAGES=1 cargo test --workspace --lib commands::reference
     cargo build

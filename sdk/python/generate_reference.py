@@ -41,6 +41,7 @@ OPTIONS = {
     "MapOptions": "map",
     "RunOptions": None,
 }
+GENERATED_OPTIONS = ("TaskKeys", "PythonKeys")
 
 #: Classes whose instances come from Dagmar.
 NOT_CONSTRUCTED = (
@@ -203,11 +204,18 @@ def member_rows(cls):
         yield f"| {table_cell(f'`{member}`')} | {table_cell(docstring(node))} |\n"
 
 
-def options_section(cls, schema):
+def options_section(cls, classes, schema):
     base = ast.unparse(cls.bases[0])
     yield f"\n### {cls.name}\n\n{docstring(cls)}"
     yield f" Extends {link(base)}.\n" if base in OPTIONS else "\n"
     yield "\n| Option | Type | Description |\n|---|---|---|\n"
+    # The generated classes have no section of their own.
+    generated = [name for name in map(ast.unparse, cls.bases) if name in GENERATED_OPTIONS]
+    for part in [*(classes[name] for name in generated), cls]:
+        yield from option_rows(part, schema, OPTIONS[cls.name])
+
+
+def option_rows(cls, schema, definition):
     for node, following in zip(cls.body, [*cls.body[1:], None]):
         if isinstance(node, ast.AnnAssign):
             key = node.target.id
@@ -215,7 +223,7 @@ def options_section(cls, schema):
             if isinstance(following, ast.Expr):
                 text = following.value.value
             else:
-                text = schema[OPTIONS[cls.name]]["properties"][key]["description"]
+                text = schema[definition]["properties"][key]["description"]
             annotation = table_cell(f"`{ast.unparse(node.annotation)}`")
             yield f"| `{key}` | {annotation} | {table_cell(text[0].upper() + text[1:])} |\n"
 
@@ -244,7 +252,7 @@ def page():
     yield "\n## Options\n"
     classes = {node.name: node for node in read_definitions(["authoring", "client"]).values()}
     for name in OPTIONS:
-        yield from options_section(classes[name], schema)
+        yield from options_section(classes[name], classes, schema)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ use crate::spec::foreign_keys;
 pub use crate::spec::foreign_keys::{FOREIGN_KEYS, ForeignKey};
 use crate::spec::key_tables::STEP_TABLES;
 pub use crate::spec::key_tables::{
-    CONFIGURATION_TABLES, Key, Keys, Presence, ValueType, pipeline_tables,
+    CONFIGURATION_TABLES, Key, Keys, Presence, TASK, ValueType, pipeline_tables,
 };
 
 /// One meaning of a topic.

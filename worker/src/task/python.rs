@@ -50,6 +50,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "authoring/signatures.py",
     "authoring/steps.py",
     "authoring/syntax.py",
+    "authoring/task_keys.py",
     "authoring/tasks.py",
     "authoring/tracebacks.py",
     "authoring/unpacking.py",

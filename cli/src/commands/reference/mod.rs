@@ -1,12 +1,14 @@
-//! Generates the pages in `docs/reference` that describe keys, commands, errors and the API.
+//! Generates the pages in `docs/reference` that describe keys, commands, errors and the API, and
+//! the options of a task in the Python package.
 //!
-//! The test fails if a page is out of date, and `just generate` rewrites the pages.
+//! A test fails if a file is out of date, and `just generate` rewrites the files.
 
 mod api;
 mod commands;
 mod errors;
 mod keys;
 mod markdown;
+mod python_keys;
 mod variables;
 
 use std::fs;
@@ -31,17 +33,34 @@ fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
+/// Whether a file of the repository has this text, after rewriting it if that is asked for.
+fn is_up_to_date(path: &str, text: &str) -> bool {
+    let file = repository().join(path);
+    if fs::read_to_string(&file).is_ok_and(|found| found == text) {
+        return true;
+    }
+
+    let is_writing = std::env::var_os(WRITE_VARIABLE).is_some();
+    if is_writing {
+        fs::write(&file, text).expect("write the file");
+    }
+    is_writing
+}
+
+#[test]
+fn the_python_options_are_up_to_date() {
+    let path = "sdk/python/src/dagmar/authoring/task_keys.py";
+    assert!(
+        is_up_to_date(path, &python_keys::module()),
+        "{path} is out of date; run `just generate`"
+    );
+}
+
 #[test]
 fn the_pages_are_up_to_date() {
     let mut stale = Vec::new();
     for (name, page) in pages() {
-        let file = repository().join(format!("docs/reference/{name}.md"));
-        if fs::read_to_string(&file).is_ok_and(|text| text == page.text()) {
-            continue;
-        }
-        if std::env::var_os(WRITE_VARIABLE).is_some() {
-            fs::write(&file, page.text()).expect("write the page");
-        } else {
+        if !is_up_to_date(&format!("docs/reference/{name}.md"), page.text()) {
             stale.push(name);
         }
     }

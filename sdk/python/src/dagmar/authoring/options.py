@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypedDict
 
+from dagmar.authoring.task_keys import PythonKeys, TaskKeys
 from dagmar.errors import PipelineError
 
 if TYPE_CHECKING:
     from datetime import date, timedelta
-    from os import PathLike
     from typing import Literal, Union
 
     Duration = Union[int, float, str, timedelta]
@@ -39,36 +39,15 @@ if TYPE_CHECKING:
         to: str
 
 
-class TaskDefaults(TypedDict, total=False):
+class TaskDefaults(TaskKeys, PythonKeys, total=False):
     """Options of a task. On a pipeline, they are the defaults of all its tasks."""
 
-    cache: bool | Mapping[str, Any]
-    retry: int | Mapping[str, Any]
-    timeout: Duration
     cpus: float
     "The number of CPUs to reserve."
     memory: int | str
     "The memory to reserve, such as `4GB`."
     gpus: int
     "The number of GPUs to reserve."
-    resources: Mapping[str, int | float | str]
-    reuse: bool
-    env: Mapping[str, Any]
-    secrets: Sequence[str]
-    container: str | bool
-    python: str | PathLike[str] | Mapping[str, Any] | bool
-    requires: Mapping[str, str]
-    priority: int
-    mutex: str
-    pool: str
-    exclusive: bool
-    idempotent: bool
-    keep: Sequence[str]
-    trace: bool
-    varies: Sequence[str]
-    catalog: Mapping[str, Any]
-    working_dir: str | PathLike[str]
-    warm: bool
 
 
 class TaskOptions(TaskDefaults, total=False):

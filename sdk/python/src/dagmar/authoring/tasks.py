@@ -11,7 +11,13 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from dagmar.authoring import locations
 from dagmar.authoring.context import BUILDER
 from dagmar.authoring.mappable import Mappable
-from dagmar.authoring.options import CallOptions, TaskOptions, check_task_options, merge
+from dagmar.authoring.options import (
+    CallOptions,
+    TaskOptions,
+    check_task_options,
+    merge,
+    option_names,
+)
 from dagmar.errors import PipelineError
 from dagmar.runtime import tracing
 
@@ -276,11 +282,6 @@ def task(function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
     A class is constructed once in each process, and its `__call__` is the task.
 
     `retry` counts attempts, including the first: `retry=3` retries twice.
-
-    The other options are `name` and `description`; `timeout`, `idempotent`, `exclusive` and `mutex`
-    for attempts; `cpus`, `memory`, `gpus`, `resources`, `requires`, `pool` and `priority` for
-    scheduling; `python`, `container`, `env`, `secrets`, `working_dir`, `reuse` and `warm` for the
-    process; `cache`, `trace` and `varies` for caching; and `catalog` and `keep` for files.
     """
     check_decorator("task", function, options, TaskOptions)
     if function is None:
@@ -288,3 +289,6 @@ def task(function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
     if isinstance(function, type):
         return _decorate_class(function, options)
     return TaskFunction(function, options)
+
+
+task.__doc__ = f"{task.__doc__}\n    The options are `{'`, `'.join(option_names(TaskOptions))}`."

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, Union
 
 from dagmar.authoring import locations
 from dagmar.authoring.options import check_options, option_names
+from dagmar.authoring.task_keys import PythonKeys, TaskKeys
 from dagmar.errors import PipelineError
 
 if TYPE_CHECKING:
@@ -46,41 +47,20 @@ class StepOptions(TypedDict, total=False):
     "Fail the pipeline after this step."
 
 
-class TaskOptions(StepOptions, total=False):
+class TaskOptions(StepOptions, TaskKeys, total=False):
     """Options for steps that run code."""
 
     parameters: Mapping[str, Any]
     "The only parameters that the step sees (`with`). The value `$name` refers to another one."
     returns: Return | Sequence[Return]
-    catalog: Catalog | Mapping[str, Any]
-    secrets: Sequence[str]
-    retry: int | Mapping[str, Any]
     max_attempts: int
-    timeout: Duration
     max_time: Duration
-    resources: Mapping[str, int | float | str]
-    requires: Mapping[str, str]
-    priority: int
-    exclusive: bool
-    mutex: str
-    pool: str
-    idempotent: bool
-    env: Mapping[str, Any]
-    working_dir: str | PathLike[str]
-    container: str | bool
-    cache: bool | Mapping[str, Any]
-    trace: bool
-    varies: Sequence[str]
-    keep: Sequence[str]
 
 
-class PythonOptions(TaskOptions, total=False):
+class PythonOptions(TaskOptions, PythonKeys, total=False):
     """Options for Python steps."""
 
-    python: str | PathLike[str] | Mapping[str, Any]
     import_as: Names
-    warm: bool
-    reuse: bool
 
 
 class ShellOptions(TaskOptions, total=False):

@@ -1,0 +1,39 @@
+# Generated from common/compiler/src/spec/key_tables by `just generate`. Do not edit.
+"""The keys of a task in a pipeline file, as options of the decorators and the step classes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypedDict
+
+if TYPE_CHECKING:
+    from os import PathLike
+
+    from dagmar.authoring.options import Duration
+
+
+class TaskKeys(TypedDict, total=False):
+    env: Mapping[str, Any]
+    working_dir: str | PathLike[str]
+    container: str | bool
+    secrets: Sequence[str]
+    catalog: Mapping[str, Any]
+    retry: int | Mapping[str, Any]
+    timeout: Duration
+    idempotent: bool
+    exclusive: bool
+    keep: Sequence[str]
+    cache: bool | Mapping[str, Any]
+    trace: bool
+    varies: Sequence[str]
+    resources: Mapping[str, int | float | str]
+    requires: Mapping[str, str]
+    priority: int
+    mutex: str
+    pool: str
+
+
+class PythonKeys(TypedDict, total=False):
+    python: str | PathLike[str] | Mapping[str, Any] | bool
+    warm: bool
+    reuse: bool
