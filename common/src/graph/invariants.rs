@@ -241,37 +241,63 @@ pub(super) fn verify_arguments(arguments: &[StepArgument]) -> Result<(), &'stati
 }
 
 pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
-    if let Function::Process(command) = &task.function {
+    // Without `..`, so that a new field does not compile until its limits are considered.
+    let Task {
+        function,
+        arguments,
+        time_limit,
+        resources,
+        placement,
+        environment,
+        returns,
+        catalog,
+        secrets,
+        // The functions that get the whole task check these.
+        max_attempts: _,
+        retry_on: _,
+        backoff: _,
+        guarantees: _,
+        mutex: _,
+        pool: _,
+        cache: _,
+        poll: _,
+        // Any value that decodes is valid.
+        trace: _,
+        varies: _,
+        keep: _,
+        replay: _,
+    } = task;
+
+    if let Function::Process(command) = function {
         verify_command(command)?;
     }
-    if let Some(arguments) = &task.arguments {
+    if let Some(arguments) = arguments {
         verify_arguments(arguments)?;
         if !arguments.is_sorted_by_key(StepArgument::name) {
             return Err("the entries of `with` are unsorted");
         }
     }
 
-    verify_environment(&task.environment)?;
-    secrets::verify(&task.secrets)?;
-    if !task
-        .returns
+    verify_environment(environment)?;
+    secrets::verify(secrets)?;
+    if !returns
         .iter()
         .all(|returned| parameter::is_name(&returned.name))
     {
         return Err("invalid name in `returns`");
     }
 
-    verify_catalog(&task.catalog)?;
-    task.placement.verify()?;
+    verify_catalog(catalog)?;
+    placement.verify()?;
     verify_poll(task)?;
     verify_cache(task)?;
     verify_retry_policy(task)?;
-    if task.time_limit == Some(Span(0)) {
+    if *time_limit == Some(Span(0)) {
         return Err("the timeout is zero");
     }
 
     verify_exclusion(task)?;
-    if task.resources.cpu_millis == 0 {
+    if resources.cpu_millis == 0 {
         return Err("the CPU request is zero");
     }
     Ok(())

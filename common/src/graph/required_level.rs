@@ -18,7 +18,32 @@ pub(super) struct RequiredLevel {
 
 impl RequiredLevel {
     pub fn of_task(task: &Task) -> Self {
-        if task.mutex.as_deref() == Some(TEST_LEVEL_MUTEX) {
+        // Without `..`, so that a new field does not compile until it has a level.
+        let Task {
+            function: _,
+            arguments: _,
+            max_attempts: _,
+            retry_on: _,
+            backoff: _,
+            time_limit: _,
+            resources: _,
+            placement: _,
+            guarantees: _,
+            mutex,
+            pool: _,
+            environment: _,
+            returns: _,
+            catalog: _,
+            secrets: _,
+            cache: _,
+            trace: _,
+            varies: _,
+            keep: _,
+            replay: _,
+            poll: _,
+        } = task;
+
+        if mutex.as_deref() == Some(TEST_LEVEL_MUTEX) {
             return RequiredLevel {
                 level: TEST_LEVEL,
                 key: TEST_LEVEL_MUTEX,

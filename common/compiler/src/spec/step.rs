@@ -278,18 +278,30 @@ pub(super) fn read_task<'t>(
     } else {
         settings.pool
     };
+
+    // Without `..`, so that a new field does not compile until it is read.
     let mut task = Task {
         function,
         arguments: arguments::read(fields, report),
+        max_attempts: policy.max_attempts,
+        retry_on: policy.retry_on,
+        backoff: policy.backoff,
         time_limit: min_time_limit(policy.time_limit, settings.time_limit),
+        resources: policy.resources,
+        placement: policy.placement,
+        guarantees: policy.guarantees,
+        mutex: policy.mutex,
+        pool,
         environment,
         returns,
         catalog,
         secrets,
-        pool,
+        cache: None,
+        trace: false,
         varies: read_patterns(fields, "varies", report),
         keep: read_patterns(fields, "keep", report),
-        ..policy
+        replay: None,
+        poll: policy.poll,
     };
     if settings.is_resident {
         reuse::check(&task, fields, report);

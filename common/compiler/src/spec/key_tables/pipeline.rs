@@ -1,5 +1,7 @@
 //! The keys of pipeline files.
 
+use dagmar_common::graph::Task;
+
 use super::ValueType::{
     self, Any, Boolean, Duration, Either, Integer, List, Mapping, Named, Null, Number, OneOf,
     PositiveInteger, Size, Steps, Text,
@@ -289,6 +291,33 @@ pub const STEP: Keys = Keys {
         "The keys that all step types have, except `success` and `fail`. Connect a step either \
          with `needs`, or with `next` and `on_failure`.",
     )
+};
+
+// A new field of a task stops the build here: add its key to `TASK`, and for a poll to `WAIT`.
+const _: fn(&Task) = |task| {
+    let Task {
+        function: _,
+        arguments: _,
+        max_attempts: _,
+        retry_on: _,
+        backoff: _,
+        time_limit: _,
+        resources: _,
+        placement: _,
+        guarantees: _,
+        mutex: _,
+        pool: _,
+        environment: _,
+        returns: _,
+        catalog: _,
+        secrets: _,
+        cache: _,
+        trace: _,
+        varies: _,
+        keep: _,
+        replay: _,
+        poll: _,
+    } = task;
 };
 
 pub const TASK: Keys = Keys {
