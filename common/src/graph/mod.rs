@@ -27,6 +27,7 @@ mod section;
 mod settings;
 mod step_kind;
 mod task;
+mod task_fields;
 mod verifier;
 mod wait;
 
@@ -70,6 +71,7 @@ pub use task::{
     Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
     TaskEnvironment, ValueConversion, ValueDefaults,
 };
+pub use task_fields::{FieldEffect, TaskField};
 pub use wait::{Approvers, InvalidTime, PollPolicy, Wait, decode_waits};
 
 use crate::ids::{CompositeNo, SectionNo, TaskNo, WaitNo};

@@ -1,10 +1,22 @@
 //! Tasks: what a step runs, its environment, its artifacts, and its retry policy and limits.
+//!
+//! [`Task::fields`] says what each of them affects.
 
 use bincode::{Decode, Encode};
+use serde_json::{Value as Json, json};
 
-use super::{Backoff, CachePolicy, ParameterKind, Placement, SecretLocation, StepArgument};
+use super::task_fields::FieldEffect::{Computation, Inherited, Input, Observation, Policy};
+use super::task_fields::{FieldList, TaskField, without_unset};
+use super::{
+    Backoff, CachePolicy, ParameterKind, Placement, PollPolicy, SecretLocation, StepArgument,
+};
+use crate::code_identity::PINNED_IMAGE_VARIABLE;
 use crate::plugin::Plugin;
 use crate::time::Span;
+use crate::value::Value;
+
+/// Variables that a submission adds to `env`, and that differ from run to run.
+const TRACKER_RUN_VARIABLES: [&str; 2] = ["MLFLOW_RUN_ID", "MLFLOW_DAGMAR_RUN"];
 
 /// One computation with its policy. Equal tasks of a graph share one entry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -43,7 +55,7 @@ pub struct Task {
     /// Only in a reproduction.
     pub replay: Option<super::Replay>,
     /// `until`: the task runs repeatedly until it succeeds.
-    pub poll: Option<super::PollPolicy>,
+    pub poll: Option<PollPolicy>,
 }
 
 /// A single attempt that does nothing. Tests and benchmarks override only the fields they need, so
@@ -113,6 +125,327 @@ impl Task {
         };
         placement.with_lifetime(self.time_limit)
     }
+
+    /// Everything that the task sets, with what it affects.
+    ///
+    /// No pattern here or in the functions below has `..`, so that a new field does not compile
+    /// until it is classified.
+    pub fn fields(&self) -> Vec<TaskField<'_>> {
+        let Task {
+            function,
+            arguments,
+            max_attempts,
+            retry_on,
+            backoff,
+            time_limit,
+            resources,
+            placement,
+            guarantees,
+            mutex,
+            pool,
+            environment,
+            returns,
+            catalog,
+            secrets,
+            cache,
+            trace,
+            varies,
+            keep,
+            // A reproduction sets it for the very task that it repeats.
+            replay: _,
+            poll,
+        } = self;
+        let mut fields = FieldList::default();
+
+        describe_function(function, &mut fields);
+        if let Some(arguments) = arguments {
+            describe_arguments(arguments, &mut fields);
+        }
+        describe_environment(environment, &mut fields);
+        let returns = returns.iter().map(describe_return).collect();
+        fields.set(Computation, "returns", returns);
+        describe_catalog(catalog, &mut fields);
+        describe_secrets(secrets, &mut fields);
+
+        fields.set(Policy, "retry", json!(max_attempts));
+        fields.set(Policy, "retry.on", json!(retry_on));
+        if let Some(Backoff { initial, max }) = *backoff {
+            let backoff = json!({ "first": initial.to_exact_text(), "most": max.to_exact_text() });
+            fields.set(Policy, "retry.backoff", backoff);
+        }
+        fields.set(Policy, "timeout", duration(*time_limit));
+        if let Some(PollPolicy { every, timeout }) = *poll {
+            fields.set(Policy, "poll.every", duration(Some(every)));
+            fields.set(Policy, "poll.timeout", duration(timeout));
+        }
+        fields.set(Policy, "keep", json!(keep));
+
+        describe_requirements(*resources, placement, &mut fields);
+        fields.set(Policy, "pool", json!(pool));
+        fields.set(Policy, "mutex", json!(mutex));
+        let ExecutionGuarantees {
+            exclusive,
+            at_most_once,
+        } = *guarantees;
+        // A mutex implies it.
+        if exclusive && mutex.is_none() {
+            fields.set(Policy, "exclusive", json!(true));
+        }
+        if at_most_once {
+            fields.set(Policy, "idempotent", json!(false));
+        }
+
+        if let Some(cache) = cache {
+            fields.set(Observation, "cache", describe_cache(cache));
+        }
+        if *trace {
+            fields.set(Observation, "trace", json!(true));
+        }
+        fields.set(Observation, "varies", json!(varies));
+        fields.0
+    }
+}
+
+fn describe_function(function: &Function, fields: &mut FieldList<'_>) {
+    match function {
+        Function::Noop => fields.set(Computation, "command_type", json!("noop")),
+        Function::Process(TaskCommand::Argv(argv)) => {
+            fields.set(Computation, "command", json!(argv));
+        }
+        Function::Process(TaskCommand::Script { text, shell }) => {
+            let shell = match shell {
+                Shell::Sh => Json::Null,
+                Shell::Bash => json!("bash"),
+                Shell::ShNoErrexit => json!("sh-last-line"),
+                Shell::Custom(argv) => json!(argv),
+            };
+            fields.set(Computation, "command", json!(text));
+            fields.set(Computation, "shell", shell);
+        }
+        Function::Process(TaskCommand::Python(function)) => {
+            describe_python_function(function, fields);
+        }
+        Function::Process(TaskCommand::Notebook(notebook)) => describe_notebook(notebook, fields),
+    }
+}
+
+fn describe_python_function(function: &PythonFunction, fields: &mut FieldList<'_>) {
+    let PythonFunction {
+        path,
+        interpreter,
+        import_as,
+        is_reducer,
+        cold_start,
+        is_resident,
+        conversion,
+        python_values,
+    } = function;
+
+    fields.set(Computation, "command", json!(path));
+    fields.set(Computation, "command_type", json!("python"));
+    fields.set(Computation, "interpreter", json!(interpreter));
+    fields.set(Computation, "import_as", json!(import_as));
+    fields.set(Computation, "convert_values", json!(conversion.to_key()));
+    fields.set_hidden(Inherited, "python_values", json!(python_values));
+
+    if *is_reducer {
+        fields.set_hidden(Computation, "is_reducer", json!(true));
+    }
+    // Preloaded packages see no parameters or secrets while they are imported.
+    if *cold_start {
+        fields.set(Computation, "warm", json!(false));
+    }
+    if *is_resident {
+        fields.set(Policy, "reuse", json!(true));
+    }
+}
+
+fn describe_notebook(notebook: &Notebook, fields: &mut FieldList<'_>) {
+    let Notebook {
+        path,
+        output_path,
+        output_tag,
+        interpreter,
+        import_as,
+        conversion,
+    } = notebook;
+
+    fields.set(Computation, "command", json!(path));
+    fields.set(Computation, "command_type", json!("notebook"));
+    fields.set(Computation, "notebook_output_path", json!(output_path));
+    fields.set(Computation, "output_cell_tag", json!(output_tag));
+    fields.set(Computation, "interpreter", json!(interpreter));
+    fields.set(Computation, "import_as", json!(import_as));
+    fields.set(Computation, "convert_values", json!(conversion.to_key()));
+}
+
+fn describe_arguments<'t>(arguments: &'t [StepArgument], fields: &mut FieldList<'t>) {
+    // Without `with`, the task would see all parameters.
+    if arguments.is_empty() {
+        fields.set(Input, "with", json!({}));
+    }
+
+    for argument in arguments {
+        let value = match argument {
+            StepArgument::Parameter { name: _, from } => Value::text(&format!("${from}")),
+            // As in a pipeline file, `$$name` is the literal text `$name`.
+            StepArgument::Value { name: _, value } => match value.raw_json().strip_prefix("\"$") {
+                Some(rest) => Value::from_raw_json(format!("\"$${rest}")),
+                None => value.clone(),
+            },
+        };
+        fields.set_entry(Input, "with", argument.name(), value);
+    }
+}
+
+fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut FieldList<'t>) {
+    let TaskEnvironment {
+        env,
+        working_dir,
+        container,
+        python,
+        executor,
+    } = environment;
+
+    for (name, value) in env {
+        let effect = match name.as_str() {
+            // It only records what `container` resolved to.
+            PINNED_IMAGE_VARIABLE => continue,
+            name if TRACKER_RUN_VARIABLES.contains(&name) => Observation,
+            _ => Computation,
+        };
+        fields.set_entry(effect, "env", name, Value::text(value));
+    }
+    fields.set(Computation, "working_dir", json!(working_dir));
+    fields.set(Input, "container", json!(container));
+
+    if let Some(python) = python {
+        let PythonEnvironment {
+            version,
+            packages,
+            requirements,
+            lockfile,
+            // It only records what the others resolved to.
+            pin: _,
+        } = python;
+        let python = json!({
+            "version": version,
+            "packages": packages,
+            "requirements": requirements,
+            "lockfile": lockfile,
+        });
+        fields.set(Input, "python", without_unset(python));
+    }
+
+    if let Some(executor) = executor {
+        fields.set(Computation, "executor", json!(executor.type_name()));
+        let config = executor.config();
+        if config != json!({}) {
+            fields.set_hidden(Computation, "executor.config", config);
+        }
+    }
+}
+
+fn describe_return(returned: &Return) -> Json {
+    let Return {
+        name,
+        kind,
+        declared_type,
+    } = returned;
+    if *kind == ReturnKind::Value && *declared_type == ParameterKind::Any {
+        return json!(name);
+    }
+    json!({ "name": name, "kind": kind.as_str(), "type": declared_type.as_str() })
+}
+
+fn describe_catalog(catalog: &Catalog, fields: &mut FieldList<'_>) {
+    let Catalog {
+        get,
+        requested,
+        put,
+        is_optional,
+        is_hash_only,
+    } = catalog;
+    // A graph does not store the options of an empty catalog.
+    if catalog.is_empty() {
+        return;
+    }
+
+    fields.set(Computation, "catalog.get", json!(get));
+    fields.set(Computation, "catalog.put", json!(put));
+    fields.set(Input, "catalog.requested", json!(requested));
+    if *is_optional {
+        fields.set(Computation, "catalog.optional", json!(true));
+    }
+    if *is_hash_only {
+        fields.set(Computation, "catalog.store_copy", json!(false));
+    }
+}
+
+fn describe_secrets(secrets: &Secrets, fields: &mut FieldList<'_>) {
+    let Secrets {
+        names,
+        on_demand,
+        source,
+        // These belong to other tasks, and so does the source of a task without secrets.
+        masked: _,
+        other_sources: _,
+    } = secrets;
+
+    fields.set(Input, "secrets", json!(names));
+    fields.set(Input, "get_secret", json!(on_demand));
+    if secrets.declared().is_some() && *source != SecretSource::default() {
+        fields.set_hidden(Input, "secrets.source", json!(format!("{source:?}")));
+    }
+}
+
+fn describe_requirements<'t>(
+    resources: Resources,
+    placement: &'t Placement,
+    fields: &mut FieldList<'t>,
+) {
+    let Resources { cpu_millis } = resources;
+    let Placement {
+        amounts,
+        requires,
+        priority,
+    } = placement;
+
+    // `json!` would write one CPU as `1.0`.
+    let cpus = (f64::from(cpu_millis) / 1_000.0).to_string();
+    fields.set_entry(Policy, "resources", "cpus", Value::from_raw_json(cpus));
+    for (name, amount) in amounts {
+        let amount = Value::from_raw_json(amount.to_string());
+        fields.set_entry(Policy, "resources", name, amount);
+    }
+
+    if !requires.is_empty() {
+        fields.set(Policy, "requires", requires.iter().cloned().collect());
+    }
+    if *priority != 0 {
+        fields.set(Policy, "priority", json!(priority));
+    }
+}
+
+fn describe_cache(cache: &CachePolicy) -> Json {
+    let CachePolicy {
+        ignored_variables,
+        ignores_network,
+        ttl,
+    } = cache;
+    if *cache == CachePolicy::default() {
+        return json!(true);
+    }
+
+    without_unset(json!({
+        "ignore_env": ignored_variables,
+        "network": ignores_network.then_some("ignore"),
+        "ttl": duration(*ttl),
+    }))
+}
+
+fn duration(span: Option<Span>) -> Json {
+    json!(span.map(Span::to_exact_text))
 }
 
 /// The names of a task's secrets. Their values are resolved where the task runs.

@@ -4,15 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::artifacts::{self, ArtifactLister, PathDifference, artifacts_in};
-use super::pipeline_description::{
-    self, KIND_KEY, OBSERVATION_KEYS, ORDER_KEY, POLICY_KEYS, StepAttributes,
-};
+use super::pipeline_description::{self, KIND_KEY, ORDER_KEY, StepAttributes};
 use super::{CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunRecord, display};
 use crate::artifact::{Artifact, PathPattern};
 use crate::code_identity;
 use crate::data::{self, DataRef, display_path};
 use crate::error::Error;
-use crate::graph::Graph;
+use crate::graph::{FieldEffect, Graph};
 use crate::ids::Digest;
 use crate::output::OutputKind;
 use crate::python_objects;
@@ -49,6 +47,7 @@ pub struct DefinitionChange {
     pub step: String,
     /// Such as `command`. None if only one pipeline has the step.
     pub key: Option<String>,
+    pub effect: FieldEffect,
     pub values: [Option<String>; 2],
 }
 
@@ -104,9 +103,7 @@ impl DefinitionChange {
 
     /// Whether the key only says how a step is scheduled, and when it is stopped or repeated.
     pub fn is_policy(&self) -> bool {
-        self.key
-            .as_deref()
-            .is_some_and(|key| POLICY_KEYS.contains(&key))
+        self.effect == FieldEffect::Policy
     }
 }
 
@@ -129,33 +126,42 @@ pub fn result_differences(
     Ok(differences.collect())
 }
 
-/// The keys whose texts differ, sorted by step.
+/// The keys whose values differ, sorted by step.
 pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
     let [left, right] = graphs.map(pipeline_description::describe);
     let mut changes = Vec::new();
     for step in BTreeSet::from_iter(left.keys().chain(right.keys())) {
         let [Some(old), Some(new)] = [left.get(step), right.get(step)] else {
-            let text =
-                |parts: &StepAttributes| parts.get("command").or(parts.get(KIND_KEY)).cloned();
+            let text = |parts: &StepAttributes| {
+                let mut keys = ["command", "command_type", KIND_KEY].into_iter();
+                keys.find_map(|key| Some(parts.get(key)?.text.clone()))
+            };
             let values = [&left, &right].map(|steps| steps.get(step).and_then(text));
             changes.push(DefinitionChange {
                 step: step.clone(),
                 key: None,
+                effect: FieldEffect::Computation,
                 values,
             });
             continue;
         };
 
-        let keys = BTreeSet::from_iter(old.keys().chain(new.keys()));
-        for key in keys
-            .into_iter()
-            .filter(|key| !OBSERVATION_KEYS.contains(&key.as_str()))
-        {
-            let values = [old, new].map(|side| side.get(key).cloned());
-            if values[0] != values[1] && (key != ORDER_KEY || is_reordered(&values)) {
-                let step = step.clone();
-                let key = Some(key.clone());
-                changes.push(DefinitionChange { step, key, values });
+        for key in BTreeSet::from_iter(old.keys().chain(new.keys())) {
+            let attributes = [old.get(key), new.get(key)];
+            let effect = match attributes {
+                [before, after] if before == after => continue,
+                [_, Some(attribute)] | [Some(attribute), None] => attribute.effect,
+                [None, None] => continue,
+            };
+
+            let values = attributes.map(|side| side.map(|attribute| attribute.text.clone()));
+            if key != ORDER_KEY || is_reordered(&values) {
+                changes.push(DefinitionChange {
+                    step: step.clone(),
+                    key: Some(key.clone()),
+                    effect,
+                    values,
+                });
             }
         }
     }

@@ -2,27 +2,34 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::Value as Json;
+
+use super::compare::describe_value;
 use super::display;
-use crate::code_identity::PINNED_IMAGE_VARIABLE;
 use crate::graph::{
-    CachePolicy, Composite, CompositeMode, EdgeKind, Function, Graph, ItemSource, NodeKind,
-    PYTHON_PATH_VARIABLE, Return, SecretSource, Section, Shell, StepArgument, Task, TaskCommand,
-    TaskEnvironment,
+    Composite, CompositeMode, EdgeKind, FieldEffect, Graph, ItemSource, MEMORY, NodeKind,
+    PYTHON_PATH_VARIABLE, Section, StepArgument, Task, TaskField,
 };
 use crate::ids::{NodeNo, SectionNo};
-use crate::time::Span;
+use crate::value::Value;
 
 /// The key that lists the steps of a section in rank order.
 pub const ORDER_KEY: &str = "order of steps";
 /// The key that every step has.
 pub const KIND_KEY: &str = "step";
-/// The keys that can change whether a step succeeds, but not what it computes.
-pub const POLICY_KEYS: [&str; 5] = ["retry", "timeout", "resources", "idempotent", "fail_fast"];
-/// The keys that only say how a step is observed.
-pub const OBSERVATION_KEYS: [&str; 2] = ["cache", "trace"];
+/// The keys of pipelines, composites and waits that have [`FieldEffect::Policy`].
+const POLICY_KEYS: [&str; 2] = ["timeout", "fail_fast"];
 
-/// Texts by key, such as `command` or `variable STAGE`.
-pub type StepAttributes = BTreeMap<String, String>;
+/// By key, such as `command` or `env.STAGE`.
+pub type StepAttributes = BTreeMap<String, StepAttribute>;
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct StepAttribute {
+    pub text: String,
+    pub effect: FieldEffect,
+    /// For a field of a task, whose text may be the same for different values.
+    exact: Option<Value>,
+}
 
 /// The parts of all steps by path, with `*` for the items of maps and the iterations of loops. The
 /// empty path stands for the pipeline itself.
@@ -53,14 +60,28 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
         let parent = steps
             .entry(prefix.trim_end_matches('.').to_owned())
             .or_default();
-        parent.insert(ORDER_KEY.to_owned(), names.join(", "));
+        insert_text(parent, ORDER_KEY, names.join(", "));
         if number == SectionNo(0)
             && let Some(limit) = graph.time_limit
         {
-            parent.insert("timeout".to_owned(), limit.to_exact_text());
+            insert_text(parent, "timeout", limit.to_exact_text());
         }
     }
     steps
+}
+
+fn insert_text(attributes: &mut StepAttributes, key: &str, text: String) {
+    let effect = if POLICY_KEYS.contains(&key) {
+        FieldEffect::Policy
+    } else {
+        FieldEffect::Computation
+    };
+    let attribute = StepAttribute {
+        text,
+        effect,
+        exact: None,
+    };
+    attributes.insert(key.to_owned(), attribute);
 }
 
 fn describe_incoming_edges(section: &Section) -> BTreeMap<NodeNo, Vec<String>> {
@@ -96,7 +117,7 @@ fn describe_step(
     let mut attributes = StepAttributes::new();
     let mut add = |key: &str, text: String| {
         if !text.is_empty() {
-            attributes.insert(key.to_owned(), text);
+            insert_text(&mut attributes, key, text);
         }
     };
 
@@ -105,7 +126,7 @@ fn describe_step(
     describe_condition(graph, section, node, &mut add);
 
     match graph.section(section).kind(node) {
-        NodeKind::Task(index) => describe_task(graph.task(index), &mut add),
+        NodeKind::Task(index) => describe_task(graph.task(index), &mut attributes),
         NodeKind::Composite(index) => {
             let composite = graph.composite(index);
             add("fail_fast", composite.fail_fast.to_string());
@@ -174,50 +195,20 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
 }
 
 fn task_settings(task: &Task, add: &mut impl FnMut(&str, String)) {
-    let script = TaskCommand::Script {
-        text: String::new(),
-        shell: Shell::default(),
-    };
-    let mut defaults = StepAttributes::new();
-    let plain = Task {
-        function: Function::Process(script),
-        ..Task::default()
-    };
-    describe_task(&plain, &mut |key, text| {
-        defaults.insert(key.to_owned(), text);
-    });
-    describe_task(
-        task,
-        &mut |key, text| match key.split_once(' ').unwrap_or((key, "")) {
-            _ if defaults.get(key) == Some(&text) => {}
-            ("variable", PINNED_IMAGE_VARIABLE | PYTHON_PATH_VARIABLE) => {}
-            ("variable", name) => add(&format!("env.{name}"), text),
-            ("catalog", name) => add(&format!("catalog.{name}"), text),
-            ("poll", name) => add(name, text),
-            ("image", _) => add("container", text),
-            ("interpreter", _) => add("python", text),
-            ("returns", _) => add(
-                key,
-                Vec::from_iter(task.returns.iter().map(|returned| &*returned.name)).join(", "),
-            ),
-            // These come from the configuration or the code, and a plugin's options may be private.
-            ("command" | "executor" | "get_secret" | "source", _) => {}
-            _ => add(key, text),
-        },
-    );
-    add("pool", task.pool.clone().unwrap_or_default());
-    add("mutex", task.mutex.clone().unwrap_or_default());
-    add("keep", task.keep.join(", "));
-    add("varies", task.varies.join(", "));
-    if task.placement.priority != 0 {
-        add("priority", task.placement.priority.to_string());
-    }
+    let plain = Task::default();
+    let defaults = plain.fields();
+    for field in task.fields() {
+        if field.is_hidden || defaults.contains(&field) {
+            continue;
+        }
 
-    if task.guarantees.exclusive && task.mutex.is_none() {
-        add("exclusive", "true".to_owned());
-    }
-    if task.resident_function().is_some() {
-        add("reuse", "true".to_owned());
+        let name = match (field.key, field.entry) {
+            ("command" | "command_type", _) | ("env", Some(PYTHON_PATH_VARIABLE)) => continue,
+            ("interpreter", _) => "python".to_owned(),
+            ("poll", Some(key)) => key.to_owned(),
+            _ => field.name(),
+        };
+        add(&name, describe_field(&field));
     }
 }
 
@@ -268,148 +259,63 @@ fn describe_condition(
     }
 }
 
-fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
-    describe_function(&task.function, add);
-    for (key, text) in task.poll.into_iter().flat_map(|poll| poll.keys()) {
-        add(&format!("poll {key}"), text);
-    }
-    if let Some(converts) = task.conversion().and_then(|conversion| conversion.to_key()) {
-        add("convert_values", converts.to_string());
-    }
-    if let Some(arguments) = &task.arguments {
-        add("with", format!("{{{}}}", describe_arguments(arguments)));
-    }
-
-    describe_environment(&task.environment, add);
-    add("retry", describe_retry_policy(task));
-    add(
-        "timeout",
-        task.time_limit.map(Span::to_exact_text).unwrap_or_default(),
-    );
-    add(
-        "resources",
-        display::format_requirements(task.resources.cpu_millis, &task.placement),
-    );
-    add("idempotent", (!task.guarantees.at_most_once).to_string());
-
-    add("returns", describe_returns(&task.returns));
-    add("catalog get", task.catalog.get.join(", "));
-    add("catalog put", task.catalog.put.join(", "));
-    add("secrets", task.secrets.names.join(", "));
-    add("get_secret", task.secrets.on_demand.join(", "));
-    if task.secrets.exposed().next().is_some() && task.secrets.source != SecretSource::default() {
-        add("source of secrets", format!("{:?}", task.secrets.source));
-    }
-
-    add(
-        "cache",
-        task.cache
-            .as_ref()
-            .map_or_else(|| "false".to_owned(), describe_cache),
-    );
-    add("trace", task.trace.to_string());
-}
-
-fn describe_environment(environment: &TaskEnvironment, add: &mut impl FnMut(&str, String)) {
-    add("image", environment.container.clone().unwrap_or_default());
-    add(
-        "executor",
-        environment
-            .executor
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
-    );
-    add(
-        "working_dir",
-        environment.working_dir.clone().unwrap_or_default(),
-    );
-    for (name, value) in &environment.env {
-        add(&format!("variable {name}"), format!("{value:?}"));
-    }
-
-    if let Some(python) = &environment.python {
-        let files = [&python.version, &python.requirements, &python.lockfile].map(String::as_str);
-        let all = files.into_iter().filter(|text| !text.is_empty());
-        let all: Vec<&str> = all
-            .chain(python.packages.iter().map(String::as_str))
-            .collect();
-        add("python", all.join(", "));
-    }
-}
-
-fn describe_retry_policy(task: &Task) -> String {
-    let mut parts = vec![display::format_count(task.max_attempts.into(), "attempt")];
-    if !task.retry_on.is_empty() {
-        let codes: Vec<String> = task.retry_on.iter().map(u8::to_string).collect();
-        parts.push(format!("on {}", codes.join(", ")));
-    }
-    if let Some(backoff) = task.backoff {
-        parts.push(format!("after {}", backoff.initial.to_exact_text()));
-    }
-    parts.join(", ")
-}
-
-fn describe_returns(returns: &[Return]) -> String {
-    let describe_return = |value: &Return| {
-        let kind = value.kind.as_str();
-        format!("{} ({kind}, {:?})", value.name, value.declared_type).to_lowercase()
-    };
-    let texts: Vec<String> = returns.iter().map(describe_return).collect();
-    texts.join(", ")
-}
-
-fn describe_cache(cache: &CachePolicy) -> String {
-    let variables = &cache.ignored_variables;
-    let options = [
-        (!variables.is_empty()).then(|| format!("ignore_env: [{}]", variables.join(", "))),
-        cache.ignores_network.then(|| "network: ignore".to_owned()),
-        cache.ttl.map(|ttl| format!("ttl: {}", ttl.to_exact_text())),
-    ];
-    let options: Vec<String> = options.into_iter().flatten().collect();
-    if options.is_empty() {
-        "true".to_owned()
-    } else {
-        format!("{{{}}}", options.join(", "))
-    }
-}
-
-fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {
-    let command = match function {
-        Function::Noop => "none".to_owned(),
-        Function::Process(TaskCommand::Argv(argv)) => argv.join(" "),
-        Function::Process(TaskCommand::Script { text, shell }) => {
-            let shell = match shell {
-                Shell::Sh => "sh".to_owned(),
-                Shell::Bash => "bash".to_owned(),
-                Shell::ShNoErrexit => "sh-last-line".to_owned(),
-                Shell::Custom(argv) => argv.join(" "),
+fn describe_task(task: &Task, attributes: &mut StepAttributes) {
+    for field in task.fields() {
+        if field.effect.redefines_step() || field.effect == FieldEffect::Policy {
+            let name = field.name();
+            let attribute = StepAttribute {
+                text: describe_field(&field),
+                effect: field.effect,
+                exact: Some(field.value),
             };
-            add("shell", shell);
-            text.clone()
+            attributes.insert(name, attribute);
         }
-        Function::Process(TaskCommand::Python(python)) => {
-            add(
-                "interpreter",
-                python.interpreter.clone().unwrap_or_default(),
-            );
-            python.path.clone()
+    }
+}
+
+fn describe_field(field: &TaskField<'_>) -> String {
+    // An argument can be too large to parse.
+    if field.key == "with" {
+        return describe_value(&field.value);
+    }
+
+    let value = field.value.to_json();
+    if field.entry == Some(MEMORY)
+        && let Some(bytes) = value.as_u64()
+    {
+        return display::format_bytes(bytes);
+    }
+    match (field.key, &value) {
+        // Quotes show where a word ends.
+        ("command" | "shell", Json::Array(_)) | ("env", _) => value.to_string(),
+        (_, Json::Array(items)) => describe_items(items),
+        _ => describe_json(&value),
+    }
+}
+
+/// In the flow style of YAML, without quotes.
+fn describe_json(value: &Json) -> String {
+    match value {
+        Json::String(text) => text.clone(),
+        Json::Array(items) => format!("[{}]", describe_items(items)),
+        Json::Object(members) => {
+            let members = members
+                .iter()
+                .map(|(name, member)| format!("{name}: {}", describe_json(member)));
+            format!("{{{}}}", Vec::from_iter(members).join(", "))
         }
-        Function::Process(TaskCommand::Notebook(notebook)) => {
-            add(
-                "interpreter",
-                notebook.interpreter.clone().unwrap_or_default(),
-            );
-            notebook.path.clone()
-        }
-    };
-    add("command", command);
+        other => other.to_string(),
+    }
+}
+
+fn describe_items(items: &[Json]) -> String {
+    Vec::from_iter(items.iter().map(describe_json)).join(", ")
 }
 
 fn describe_arguments(arguments: &[StepArgument]) -> String {
     let describe_argument = |argument: &StepArgument| match argument {
         StepArgument::Value { name, value } => {
-            format!("{name}: {}", super::compare::describe_value(value))
+            format!("{name}: {}", describe_value(value))
         }
         StepArgument::Parameter { name, from } => format!("{name}: ${from}"),
     };
@@ -480,4 +386,90 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
         }
     };
     add(KIND_KEY, kind.to_owned());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::graph::{CachePolicy, Function, GPUS, SectionBuilder, TaskCommand};
+    use crate::ids::TaskNo;
+    use crate::record::compare::{DefinitionChange, compare_definitions};
+
+    fn graph(argv: &[&str], edit: impl FnOnce(&mut Task)) -> Graph {
+        let argv = argv.iter().map(ToString::to_string).collect();
+        let mut task = Task {
+            function: Function::Process(TaskCommand::Argv(argv)),
+            ..Task::default()
+        };
+        edit(&mut task);
+
+        let mut root = SectionBuilder::default();
+        root.node("fit", NodeKind::Task(TaskNo(0)), true);
+        Graph {
+            tasks: vec![task],
+            sections: vec![root.finish()],
+            ..Graph::default()
+        }
+    }
+
+    fn only_change(old: &Graph, new: &Graph) -> DefinitionChange {
+        let mut changes = compare_definitions([old, new]);
+        assert_eq!(changes.len(), 1, "{changes:?}");
+        changes.remove(0)
+    }
+
+    #[test]
+    fn a_command_differs_if_its_words_are_split_differently() {
+        let change = only_change(&graph(&["a b"], |_| ()), &graph(&["a", "b"], |_| ()));
+        assert_eq!(change.subject(), "command of fit");
+        assert_eq!(
+            change.values.each_ref().map(Option::as_deref),
+            [Some(r#"["a b"]"#), Some(r#"["a","b"]"#)]
+        );
+        assert!(!change.is_policy());
+    }
+
+    #[test]
+    fn values_differ_even_if_their_texts_are_the_same() {
+        let old = graph(&["fit"], |task| task.catalog.put = vec!["a, b".into()]);
+        let new = graph(&["fit"], |task| {
+            task.catalog.put = vec!["a".into(), "b".into()];
+        });
+        assert_eq!(only_change(&old, &new).subject(), "catalog.put of fit");
+    }
+
+    #[test]
+    fn a_pool_is_a_policy_and_the_cache_is_no_difference() {
+        let new = graph(&["fit"], |task| {
+            task.pool = Some("db".into());
+            task.cache = Some(CachePolicy::default());
+        });
+        let change = only_change(&graph(&["fit"], |_| ()), &new);
+        assert_eq!(change.subject(), "pool of fit");
+        assert!(change.is_policy());
+    }
+
+    #[test]
+    fn the_settings_of_a_task_omit_defaults_and_the_options_of_its_executor() {
+        let graph = graph(&["fit"], |task| {
+            task.environment.executor = r#"exec:nice {"token": "hunter2"}"#.parse().ok();
+            task.placement.amounts = vec![(GPUS.into(), 2), (MEMORY.into(), 4_000_000_000)];
+            task.cache = Some(CachePolicy {
+                ignored_variables: vec!["CI_*".into()],
+                ..CachePolicy::default()
+            });
+        });
+
+        let settings = step_settings(&graph, SectionNo(0), NodeNo(0));
+        let lines = settings.iter().map(|(key, text)| format!("{key}: {text}"));
+        assert_eq!(
+            Vec::from_iter(lines),
+            [
+                "executor: exec:nice",
+                "resources.gpus: 2",
+                "resources.memory: 4.0 GB",
+                "cache: {ignore_env: [CI_*]}",
+            ]
+        );
+    }
 }

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use dagmar_common::context::RunContext;
 use dagmar_common::data::{self, display_path};
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{EdgeKind, Graph, NodeKind, PipelineSettings, Task, Wait};
+use dagmar_common::graph::{
+    EdgeKind, FieldEffect, Graph, NodeKind, PipelineSettings, TaskField, Wait,
+};
 use dagmar_common::ids::SectionNo;
 use dagmar_common::parameter;
 use dagmar_common::record::Submission;
@@ -143,7 +145,8 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
 
 #[derive(PartialEq)]
 struct StepDefinition<'a> {
-    task: Option<&'a Task>,
+    /// Empty unless the step is a task.
+    fields: Vec<TaskField<'a>>,
     wait: Option<&'a Wait>,
     when: Option<Option<&'a str>>,
     predecessors: BTreeSet<(EdgeKind, &'a str)>,
@@ -163,11 +166,14 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
 
         for (node, predecessors) in section.nodes().zip(predecessors) {
             let path = format!("{prefix}{}", section.name(node));
-            let mut task = None;
+            let mut fields = Vec::new();
             let mut wait = None;
             match section.kind(node) {
                 NodeKind::Success | NodeKind::Fail => continue,
-                NodeKind::Task(number) => task = Some(graph.task(number)),
+                NodeKind::Task(number) => {
+                    fields = graph.task(number).fields();
+                    fields.retain(|field| field.effect != FieldEffect::Inherited);
+                }
                 NodeKind::Composite(number) => {
                     let composite = graph.composite(number);
                     for branch in composite.branches() {
@@ -189,7 +195,7 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
             steps.insert(
                 path,
                 StepDefinition {
-                    task,
+                    fields,
                     wait,
                     when,
                     predecessors,
@@ -245,4 +251,32 @@ fn files(
     Ok(states
         .filter(|(_, state)| *state != FileState::Directory)
         .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::graph::{SectionBuilder, Task, propagate_between_tasks};
+    use dagmar_common::ids::TaskNo;
+
+    use super::*;
+
+    #[test]
+    fn a_new_secret_changes_only_the_step_that_gets_it() {
+        let mut root = SectionBuilder::default();
+        root.node("load", NodeKind::Task(TaskNo(0)), true);
+        root.node("report", NodeKind::Task(TaskNo(1)), true);
+        let old = Graph {
+            tasks: vec![Task::default(), Task::default()],
+            sections: vec![root.finish()],
+            ..Graph::default()
+        };
+
+        let mut new = old.clone();
+        new.tasks[0].secrets.names = vec!["TOKEN".to_owned()];
+        propagate_between_tasks(&mut new.tasks);
+        assert_eq!(
+            name_changes("step", [steps(&old), steps(&new)]),
+            ["changed step load"]
+        );
+    }
 }

@@ -11,10 +11,32 @@ use crate::graph::{
     Backoff, Branch, Composite, CompositeMode, Condition, Dimension, DimensionValues,
     DynamicSection, EdgeKind, FailureAllowance, Function, Graph, ItemSource, MapItems, NodeKind,
     ParameterKind, Return, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment,
+    TaskField,
 };
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::plugin::Plugin;
 use crate::record::display;
+
+/// The fields of a task that keep the form that they had in 0.1.0, besides the entries of `with`,
+/// `env`, `catalog` and `resources`. All others are written as the task describes them.
+const FIELDS_WITH_OWN_FORM: [&str; 16] = [
+    "command",
+    "command_type",
+    "shell",
+    "notebook_output_path",
+    "interpreter",
+    "poll.every",
+    "poll.timeout",
+    "returns",
+    "working_dir",
+    "container",
+    "executor",
+    "python",
+    "retry",
+    "retry.on",
+    "retry.backoff",
+    "timeout",
+];
 
 pub(super) fn write<W: Write>(
     json: &mut JsonWriter<W>,
@@ -307,6 +329,9 @@ fn write_step<W: Write>(
 }
 
 fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
+    let mut fields = task.fields();
+    fields.retain(|field| !field.is_hidden);
+
     write_function(json, &task.function)?;
     if let Some(poll) = task.poll {
         json.object_field("poll")?;
@@ -325,6 +350,7 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
         json.object_field("catalog")?;
         write_strings(json, "get", &task.catalog.get)?;
         write_strings(json, "put", &task.catalog.put)?;
+        write_entries(json, &fields, "catalog", &["get", "put"])?;
         json.end_object()?;
     }
 
@@ -333,8 +359,35 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
         json.text_field("timeout", &display::format_span(limit))?;
     }
     json.object_field("resources")?;
-    json.field("cpus", f64::from(task.resources.cpu_millis) / 1_000.0)?;
-    json.end_object()
+    write_entries(json, &fields, "resources", &[])?;
+    json.end_object()?;
+
+    for field in &fields {
+        let name = field.name();
+        let is_written = matches!(field.key, "with" | "env" | "catalog" | "resources")
+            || FIELDS_WITH_OWN_FORM.contains(&name.as_str());
+        if !is_written {
+            json.field(&name, field.value.raw_json())?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the entries of a key into the open object, apart from those that are `written`.
+fn write_entries<W: Write>(
+    json: &mut JsonWriter<W>,
+    fields: &[TaskField<'_>],
+    key: &str,
+    written: &[&str],
+) -> io::Result<()> {
+    for field in fields.iter().filter(|field| field.key == key) {
+        if let Some(entry) = field.entry
+            && !written.contains(&entry)
+        {
+            json.field(entry, field.value.raw_json())?;
+        }
+    }
+    Ok(())
 }
 
 fn write_function<W: Write>(json: &mut JsonWriter<W>, function: &Function) -> io::Result<()> {
@@ -357,6 +410,7 @@ fn write_function<W: Write>(json: &mut JsonWriter<W>, function: &Function) -> io
             json.text_field("command_type", "notebook")?;
             json.text_field("command", &notebook.path)?;
             json.text_field("notebook_output_path", &notebook.output_path)?;
+            write_optional(json, "python", notebook.interpreter.as_deref())?;
         }
         Function::Process(TaskCommand::Python(function)) => {
             json.text_field("command_type", "python")?;

@@ -198,6 +198,47 @@ fn the_configuration_contains_the_graph_as_a_dag() {
 }
 
 #[test]
+fn a_task_has_all_that_it_sets_except_what_may_be_private() {
+    let mut graph = graph();
+    let task = &mut graph.tasks[0];
+    task.placement.amounts = vec![("gpus".into(), 2)];
+    task.pool = Some("db".into());
+    task.secrets.names = vec!["TOKEN".into()];
+    task.secrets.source = crate::graph::SecretSource::Command {
+        text: "echo hunter2".into(),
+    };
+    task.environment.executor = r#"exec:nice {"token": "hunter2"}"#.parse().ok();
+    task.catalog.put = vec!["rows.csv".into()];
+    task.catalog.is_optional = true;
+
+    let record = fixture::record();
+    let header = RunLogHeader {
+        record: &record,
+        graph: &graph,
+        code: &[],
+    };
+    let writer = RunLogWriter::begin(Vec::new(), header, &NoListings).unwrap();
+    let document: serde_json::Value = serde_json::from_slice(&writer.finish().unwrap()).unwrap();
+
+    let expected = serde_json::json!({
+        "type": "task",
+        "name": "extract",
+        "internal_name": "extract",
+        "internal_branch_name": "",
+        "is_composite": false,
+        "command_type": "shell",
+        "command": "extract",
+        "executor": "exec:nice",
+        "catalog": {"get": [], "put": ["rows.csv"], "optional": true},
+        "max_attempts": 2,
+        "resources": {"cpus": 1, "gpus": 2},
+        "secrets": ["TOKEN"],
+        "pool": "db",
+    });
+    assert_eq!(document["run_config"]["dag"]["steps"]["extract"], expected);
+}
+
+#[test]
 fn a_long_initial_value_is_not_repeated_at_each_attempt() {
     let mut record = fixture::record();
     let graph = graph();

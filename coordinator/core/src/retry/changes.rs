@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, Function, Graph, MapItems, NodeKind, Task,
-    TaskCommand, Wait,
+    Composite, CompositeMode, Condition, EdgeKind, Graph, MapItems, NodeKind, Task, Wait,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeRecord;
@@ -481,8 +480,7 @@ impl Comparison<'_> {
     }
 
     fn compare_tasks(&self, path: &str, earlier: &Task, task: &Task) -> Vec<PlanReason> {
-        let mut differences = changed_fields(earlier, task);
-        differences.extend(changed_variables(earlier, task));
+        let mut differences = changed_definition(earlier, task);
         differences.extend(self.changed_parameters(path, task));
         if let Some(inputs) = self.external.changed_inputs.get(path) {
             differences.extend_from_slice(inputs);
@@ -638,62 +636,14 @@ fn propagate_downstream(
     }
 }
 
-/// A function without what does not affect its result: `reuse`, and what follows from the steps
-/// before it, which have their own reasons.
-fn as_written(function: &Function) -> Function {
-    let mut function = function.clone();
-    if let Function::Process(TaskCommand::Python(python)) = &mut function {
-        python.is_resident = false;
-        python.python_values.clear();
-    }
-    function
-}
-
-fn changed_fields(earlier: &Task, task: &Task) -> Vec<PlanReason> {
-    let previous = &earlier.environment;
-    let current = &task.environment;
-    let fields = [
-        (
-            as_written(&earlier.function) != as_written(&task.function),
-            "command",
-        ),
-        (earlier.arguments != task.arguments, "`with`"),
-        (previous.container != current.container, "image"),
-        (previous.python != current.python, "Python environment"),
-        (previous.working_dir != current.working_dir, "directory"),
-        (earlier.catalog != task.catalog, "declared artifacts"),
-        (earlier.returns != task.returns, "declared outputs"),
-        (
-            earlier.secrets.declared() != task.secrets.declared(),
-            "secrets",
-        ),
-    ];
-    fields
-        .into_iter()
-        .filter(|(differs, _)| *differs)
-        .map(|(_, name)| PlanReason::DefinitionChanged(name))
-        .collect()
-}
-
-fn changed_variables(earlier: &Task, task: &Task) -> Vec<PlanReason> {
-    let previous = &earlier.environment.env;
-    let current = &task.environment.env;
-    let value = |env: &[(String, String)], name: &str| {
-        env.iter()
-            .find(|(key, _)| key == name)
-            .map(|(_, value)| value.clone())
-    };
-
-    let names: BTreeSet<&String> = previous
+fn changed_definition(earlier: &Task, task: &Task) -> Vec<PlanReason> {
+    task.changed_fields(earlier)
         .iter()
-        .chain(current)
-        .map(|(name, _)| name)
-        .collect();
-    names
-        .into_iter()
-        .filter(|name| value(previous, name) != value(current, name))
-        .cloned()
-        .map(PlanReason::VariableChanged)
+        .filter(|field| field.effect.redefines_step())
+        .map(|field| match field.variable() {
+            Some(name) => PlanReason::VariableChanged(name.to_owned()),
+            None => PlanReason::FieldChanged(field.name()),
+        })
         .collect()
 }
 

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanReason {
-    /// A part of the step's definition differs, such as `command`.
+    /// A part of the step's definition differs, such as its condition.
     DefinitionChanged(&'static str),
+    /// A field of the step's task differs, such as `command`.
+    FieldChanged(String),
     /// An entry of the step's `env` differs.
     VariableChanged(String),
     ParameterChanged(Arc<str>),
@@ -72,6 +74,7 @@ impl fmt::Display for PlanReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::DefinitionChanged(part) => write!(f, "{part} changed"),
+            Self::FieldChanged(name) => write!(f, "{name} changed"),
             Self::VariableChanged(name) => write!(f, "variable {name} changed"),
             Self::ParameterChanged(name) => write!(f, "parameter {name} changed"),
             Self::ImageChanged(name) => write!(f, "image {name} changed"),

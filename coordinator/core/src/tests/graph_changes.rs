@@ -175,6 +175,21 @@ fn a_step_keeps_its_result_if_only_reuse_has_changed() {
 }
 
 #[test]
+fn a_step_reruns_under_another_executor() {
+    let original = graph(&[task("f")]);
+    let mut harness = Harness::new(1);
+    harness.submit(&original, &[]);
+    harness.run_to_end(&[], &[]);
+
+    let mut changed = original.clone();
+    changed.tasks[0].environment.executor = "exec:sandbox".parse().ok();
+    let plan = plan(&harness, &original, &changed);
+    let step = plan.tasks().next().unwrap();
+    assert_eq!((step.reused, step.rerun), (0, 1));
+    assert_eq!(PlanReason::join(&step.reasons), "executor changed");
+}
+
+#[test]
 fn a_changed_input_of_one_item_reruns_that_item_and_what_follows() {
     let body = [task("ask"), task("keep").needs(&["ask"]), task("beside")];
     let graph = graph(&[

@@ -467,9 +467,9 @@ impl<'a> Search<'a> {
                     self.causes.changed(blame, CauseKind::Variable, name);
                 }
                 KeyPart::Artifacts(name) => self.causes.changed(blame, CauseKind::Artifact, name),
-                // The description of a pipeline leaves out a few details of a definition.
                 KeyPart::Definition(name)
                     if !known.has_new_definition
+                        && is_resolved_at_run_time(name)
                         && keys.iter().all(|key| key.parts.contains_key(part)) =>
                 {
                     let subject = format!("{name} of {}", format_step_path(blame.step));
@@ -1187,6 +1187,17 @@ impl<'a> Search<'a> {
         self.causes
             .compare(blame, CauseKind::Commit, "commit", commits);
     }
+}
+
+/// Whether a part of a key can differ although the tasks are the same: the Python environment,
+/// texts with placeholders, and the declared types of outputs. Any other part differs only if an
+/// earlier version of Dagmar has hashed it.
+fn is_resolved_at_run_time(name: &str) -> bool {
+    name == "python"
+        || matches!(
+            name.split_once('.'),
+            Some(("env" | "catalog" | "returns", _))
+        )
 }
 
 /// None unless both runs have recorded the environment of a step.

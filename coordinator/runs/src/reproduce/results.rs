@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dagmar_common::context::Reproduction;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{
-    CompositeMode, Function, Graph, NodeKind, Replay, ReplayMode, Task, TaskCommand,
+    CompositeMode, FieldEffect, Function, Graph, NodeKind, Replay, ReplayMode, Task, TaskCommand,
 };
 use dagmar_common::ids::{Digest, TaskNo, WaitNo};
 use dagmar_common::lease::{ExitReason, OutputValue};
@@ -171,12 +171,12 @@ fn is_redefined([old, new]: [&Graph; 2], node: &NodeRecord) -> bool {
         maps.collect::<Vec<_>>()
     };
 
-    old_task.function != new_task.function
-        || old_task.arguments != new_task.arguments
-        || old_task.environment != new_task.environment
-        || old_task.returns != new_task.returns
-        || old_task.catalog != new_task.catalog
-        || items(old) != items(new)
+    // Earlier steps are compared only by their values, which do not show all that a task inherits.
+    let has_changed = new_task
+        .changed_fields(old_task)
+        .iter()
+        .any(|field| field.effect.redefines_step() || field.effect == FieldEffect::Inherited);
+    has_changed || items(old) != items(new)
 }
 
 /// The composites around a step, outermost first.

@@ -3,6 +3,7 @@
 //! Its *fixed* parts are known before the step runs: the project, the definition, variables and
 //! secrets. A [`Selector`] names the others, such as the parameters that a function has asked for.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -13,7 +14,7 @@ use dagmar_common::code_identity::{self, PINNED_IMAGE_VARIABLE};
 use dagmar_common::data;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
-    Function, Notebook, ParameterKind, PythonFunction, Shell, Task, TaskCommand, ValueConversion,
+    FieldEffect, Function, ParameterKind, Task, TaskCommand, ValueConversion,
 };
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
@@ -90,9 +91,6 @@ pub const SESSION_VARIABLES: &[&str] = &[
     "TRACEPARENT",
     "TRACESTATE",
 ];
-
-/// Variables that Dagmar adds to a step's `env`, and that differ from run to run.
-const INJECTED_VARIABLES: [&str; 3] = ["MLFLOW_RUN_ID", "MLFLOW_DAGMAR_RUN", PINNED_IMAGE_VARIABLE];
 
 /// Stands for a missing value, since no JSON text has this hash.
 const ABSENT: Digest = Digest([0; 32]);
@@ -485,106 +483,31 @@ impl<'a> Trial<'a> {
     }
 }
 
-/// The parts of a task that can affect its result, by their keys in a pipeline file. Its name, its
-/// retries, its resources and its time limit cannot.
+/// The fields that say what a task computes. Its inputs enter the key as what they resolve to.
 fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
+    let mut keyed = Cow::Borrowed(task);
+    if returns_by_position(task) {
+        for returned in &mut keyed.to_mut().returns {
+            returned.name.clear();
+        }
+    }
+
     let mut parts = BTreeMap::new();
-    let mut add = |name: &str, json: Json| {
-        if !json.is_null() {
-            parts.insert(definition_part(name), digest_of(&json));
-        }
-    };
-
-    match &task.function {
-        Function::Noop => {}
-        Function::Process(TaskCommand::Argv(argv)) => add("command", json!(["argv", argv])),
-        Function::Process(TaskCommand::Script { text, shell }) => {
-            add("command", json!(["script", text]));
-            let shell = match shell {
-                Shell::Sh => json!("sh -e"),
-                Shell::Bash => json!("bash"),
-                Shell::ShNoErrexit => json!("sh"),
-                Shell::Custom(argv) => json!(argv),
-            };
-            add("shell", shell);
-        }
-        Function::Process(TaskCommand::Python(function)) => {
-            let PythonFunction {
-                path,
-                interpreter,
-                import_as,
-                is_reducer,
-                conversion,
-                ..
-            } = function;
-            add("command", json!(["function", path, import_as, is_reducer]));
-            let converts = match conversion {
-                ValueConversion::Text => None,
-                ValueConversion::All => Some(true),
-                ValueConversion::None => Some(false),
-            };
-            add("convert_values", json!(converts));
-            add("interpreter", json!(interpreter));
-        }
-        Function::Process(TaskCommand::Notebook(notebook)) => {
-            let Notebook {
-                path,
-                output_path,
-                output_tag,
-                interpreter,
-                import_as,
-                ..
-            } = notebook;
-            add(
-                "command",
-                json!(["notebook", path, import_as, output_path, output_tag]),
-            );
-            add("interpreter", json!(interpreter));
+    for field in keyed.fields() {
+        let is_ignored_variable = field.variable().is_some_and(|name| is_ignored(task, name));
+        if field.effect == FieldEffect::Computation && !is_ignored_variable {
+            let hash = Digest::of(field.value.raw_json().as_bytes());
+            parts.insert(KeyPart::Definition(field.name()), hash);
         }
     }
-
-    add(
-        "convert_values",
-        json!(task.conversion().and_then(ValueConversion::to_key)),
-    );
-    let environment = &task.environment;
-    let catalog = &task.catalog;
-    for (name, value) in &environment.env {
-        if !INJECTED_VARIABLES.contains(&name.as_str()) && !is_ignored(task, name) {
-            add(&format!("env.{name}"), json!(value));
-        }
-    }
-
-    add("working_dir", json!(environment.working_dir));
-    add(
-        "executor",
-        json!(environment.executor.as_ref().map(ToString::to_string)),
-    );
-    let returns = task.returns.iter().map(|it| {
-        let name = if returns_by_position(task) {
-            ""
-        } else {
-            &it.name
-        };
-        json!([name, it.kind.as_str(), it.declared_type.as_str()])
-    });
-    add("returns", returns.collect());
-    add(
-        "catalog",
-        json!([
-            catalog.get,
-            catalog.put,
-            catalog.is_optional,
-            catalog.is_hash_only
-        ]),
-    );
 
     // Otherwise a result for any value of a variable would pass for one without the variable.
-    let ignored = task.cache.as_ref().map(|policy| &policy.ignored_variables);
-    add(
-        "cache.ignore_env",
-        json!(ignored.filter(|names| !names.is_empty())),
-    );
+    if let Some(policy) = &task.cache
+        && !policy.ignored_variables.is_empty()
+    {
+        let hash = digest_of(&json!(policy.ignored_variables));
+        parts.insert(definition_part("cache.ignore_env"), hash);
+    }
     parts
 }
 
