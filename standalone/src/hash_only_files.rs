@@ -269,7 +269,7 @@ impl<'a> HashOnlyFiles<'a> {
             match opened {
                 Ok((opened, size)) => {
                     file.size = size;
-                    remaining = remaining - size;
+                    remaining -= size;
                     taken.insert(file.hash);
                     take(&file, opened)?;
                 }

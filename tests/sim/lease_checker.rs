@@ -334,7 +334,7 @@ mod tests {
     fn detects_endless_grants_of_one_attempt() {
         let mut lease_checker = LeaseChecker::default();
         let start = start_message(ExecutionGuarantees::default());
-        for _ in (0..GRANTS_MAX) {
+        for _ in 0..GRANTS_MAX {
             lease_checker.on_grant(&start);
         }
     }

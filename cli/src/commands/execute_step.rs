@@ -153,13 +153,16 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
         _ => ("failed", Exit::Failed),
     };
 
-    let reason = if !reason.is_empty() {
-        Some(reason.to_string())
-    } else if exit == Exit::Success {
-        None
+    let failed_attempt = match exit {
+        Exit::Success => None,
+        _ => node.attempts.last(),
+    };
+    let reason = if reason.is_empty() {
+        failed_attempt
+            .and_then(|attempt| attempt.reason)
+            .map(display::exit_reason)
     } else {
-        let last = node.attempts.last();
-        last.and_then(|last| last.reason).map(display::exit_reason)
+        Some(reason.to_string())
     };
 
     let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
@@ -168,8 +171,11 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
     write_termination_message(arguments, &line);
 
     // A step that could not start has no output, and these lines say why.
-    if let Some(last) = last.filter(|last| last.log.is_none() && !last.last_lines.is_empty()) {
-        session.hint(last.last_lines.trim_end());
+    if let Some(attempt) = failed_attempt
+        && attempt.log.is_none()
+        && !attempt.last_lines.is_empty()
+    {
+        session.hint(attempt.last_lines.trim_end());
     }
     exit
 }

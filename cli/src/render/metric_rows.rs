@@ -223,8 +223,8 @@ fn sparkline(metric: &v1::Metric) -> Option<String> {
     for point in &metric.points {
         let at = (u128::from(point.index) * length as u128 / total) as usize;
         if let (Some((sum, count)), Some(number)) = (parts.get_mut(at), finite(point)) {
-            *sum = *sum + number;
-            *count = *count + 1;
+            *sum += number;
+            *count += 1;
         }
     }
 

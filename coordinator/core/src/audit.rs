@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn a_full_backlog_keeps_changes_and_counts_refusals() {
         let mut backlog = AuditBacklog::default();
-        for _ in (0..5) {
+        for _ in 0..5 {
             backlog.push(record("bob", AuditOutcome::Denied), 2);
         }
         backlog.push(record("anna", AuditOutcome::Succeeded), 2);

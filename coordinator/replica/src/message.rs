@@ -163,11 +163,10 @@ mod tests {
         message.term = 3;
         message.index = 10;
         message.log_term = 2;
-        let entry = |(index, term): &(u64, u64)| {
-            let mut entry = Entry::default();
-            entry.index = *index;
-            entry.term = *term;
-            entry
+        let entry = |&(index, term): &(u64, u64)| Entry {
+            index,
+            term,
+            ..Entry::default()
         };
         message.set_entries(indexes.iter().map(entry).collect::<Vec<_>>().into());
         message

@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn a_submission_waits_until_a_full_backlog_shrinks() {
         let backlog = Backlog::default();
-        for run in (0..ARCHIVE_BACKLOG_MAX as u64) {
+        for run in 0..ARCHIVE_BACKLOG_MAX as u64 {
             backlog.add(RunNo(run));
         }
         std::thread::scope(|scope| {

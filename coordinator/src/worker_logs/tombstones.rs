@@ -2,7 +2,6 @@
 //! has not seen, so one that is offline catches up later.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -118,12 +117,11 @@ impl Tombstone {
     /// One line per item.
     pub fn encode(&self) -> String {
         let mut text = format!("namespace {}\nsince {}\n", self.namespace, self.since.0);
-        // Writing to a string cannot fail.
         for fence in self.attempts.iter() {
-            writeln!(text, "attempt {fence}");
+            text += &format!("attempt {fence}\n");
         }
         for blob in self.blobs.iter() {
-            writeln!(text, "blob {blob}");
+            text += &format!("blob {blob}\n");
         }
         text
     }

@@ -283,7 +283,7 @@ steps:
     iterate_as: files
     branch: {steps: {a: {command: 'echo ${#files}'}}}",
     );
-    for number in (0..1_500) {
+    for number in 0..1_500 {
         project.write(&format!("raw/{number}"), "");
     }
 

@@ -78,7 +78,7 @@ fn check(cases: &[Case], options: &[&str]) {
             options,
         );
         for (name, _) in files.iter() {
-            fs::remove_file(project.path(name));
+            let _ = fs::remove_file(project.path(name));
         }
 
         if let Write(name, _) = change {

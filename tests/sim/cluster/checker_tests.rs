@@ -235,7 +235,7 @@ fn detects_a_wrongly_restored_state() {
 fn detects_diverging_states_with_equal_effects() {
     let mut fixture = CheckerFixture::new();
     fixture.replication_checker.is_exhaustive = true;
-    for _ in (0..6) {
+    for _ in 0..6 {
         fixture.apply(vec![Command::Continue]);
     }
     fixture

@@ -91,7 +91,7 @@ fn simulate_all(seeds: Range<u64>) -> Statistics {
 
     thread::scope(|scope| {
         let threads = thread::available_parallelism().map_or(1, usize::from);
-        for _ in (0..threads) {
+        for _ in 0..threads {
             scope.spawn(run_seeds);
         }
     });

@@ -175,7 +175,7 @@ impl Operator {
                 process.change_membership(MembershipChange::Remove(old))
             {
                 let other = members.voters.iter().find(|voter| **voter != old);
-                for other in other {
+                if let Some(other) = other {
                     process.transfer_leadership(*other);
                 }
             }

@@ -256,7 +256,7 @@ impl Agent {
             ToWorker::HelloResponse(response) => self.on_hello_response(response, out),
             ToWorker::HeartbeatAck { number } => {
                 let sent = stream.on_heartbeat_ack(number, now);
-                for sent in sent {
+                if let Some(sent) = sent {
                     self.extend_exclusive_deadline(sent, out);
                 }
             }

@@ -82,7 +82,7 @@ impl Harness {
     }
 
     fn connect(&mut self, local_session: Option<Session>) {
-        self.stream = self.stream + 1;
+        self.stream += 1;
         self.message_count = 0;
         self.feed(AgentInput::Connected {
             stream: StreamNo(self.stream),

@@ -1,8 +1,6 @@
 //! Recovers task exits that an earlier daemon did not read, from the file its supervisor left.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::ids::Fence;

@@ -409,7 +409,7 @@ impl<'a> PreviousTree<'a> {
             .and_then(|text| Digest::from_hex(&text));
         let Some(root) = root else { return };
         let _ = tree::for_each_entry(self.store, root, Path::new(""), &mut |entry| {
-            for content in entry.content() {
+            if let Some(content) = entry.content() {
                 writer.reuse(content);
             }
             Ok(())

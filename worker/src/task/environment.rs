@@ -763,7 +763,7 @@ impl Environments {
                 continue;
             };
             batch.push(&Request::RemoveEnvironment { id: shared.id });
-            for map in shared.map {
+            if let Some(map) = shared.map {
                 self.unreference(map);
             }
 

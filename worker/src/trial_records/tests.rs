@@ -155,7 +155,7 @@ fn a_long_file_is_compacted() {
     let mut fence = 3;
     while fixture.records.length <= FILE_BYTES_MAX {
         fixture.request(fence..fence + 1_000);
-        for fence in (fence..fence + 1_000) {
+        for fence in fence..fence + 1_000 {
             fixture.records.acknowledged(Fence(fence));
         }
         fence += 1_000;
@@ -219,7 +219,7 @@ fn truncation_of_durable_records_is_detected() {
 fn compaction_is_not_mistaken_for_truncation() {
     let mut fixture = Fixture::new();
     fixture.request(1..=100);
-    for fence in (1..=100) {
+    for fence in 1..=100 {
         fixture.records.acknowledged(Fence(fence));
     }
     fixture.records.write().unwrap();
@@ -235,7 +235,7 @@ fn records_of_a_running_supervisor_can_shrink_repeatedly() {
     let path = directory.path().join(FILE);
     let mark = mark();
     let mut records = TrialRecords::create(&path, &mark, BTreeMap::new()).unwrap();
-    for fence in (1..=20) {
+    for fence in 1..=20 {
         records.requested(Fence(fence), trial(fence));
     }
 

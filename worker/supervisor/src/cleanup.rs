@@ -162,7 +162,7 @@ impl Supervisor {
                 .is_some_and(|resident| resident.has_unread());
         if !task.is_idle {
             process.meter.observe(usage);
-            for cause in process.cgroup_breach() {
+            if let Some(cause) = process.cgroup_breach() {
                 process.blame(cause);
             }
             let flush_by = self.flush_by(now);

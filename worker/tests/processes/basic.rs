@@ -348,7 +348,7 @@ pub fn the_file_limit_is_raised_only_for_the_supervisor() {
     let text = "until [ -e gate ]; do sleep 0.05; done; ulimit -Sn";
     let starts: Vec<_> = (1..=40).map(|fence| script(fence, text)).collect();
     fixture.run(&starts);
-    for fence in (1..=40) {
+    for fence in 1..=40 {
         fixture.wait_until_started(fence);
     }
 

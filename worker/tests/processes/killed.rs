@@ -46,12 +46,12 @@ pub fn victim(arguments: &[String]) -> ExitCode {
         fence += 1;
         processes.run(&[script(fence, text)]);
     };
-    for _ in (0..3) {
+    for _ in 0..3 {
         run(ESCAPING_TREE);
     }
 
     // Some of these run, the others are queued at the supervisor.
-    for _ in (0..12) {
+    for _ in 0..12 {
         run("true");
     }
     println!("up");
@@ -134,7 +134,7 @@ pub fn a_killed_supervisor_leaves_no_process() {
         script(3, &format!("exec env -i {leader}")),
         script(4, &format!("(env -i setsid {daemon} &); sleep 1000")),
     ]);
-    for fence in (1..=4) {
+    for fence in 1..=4 {
         fixture.wait_until_started(fence);
     }
 

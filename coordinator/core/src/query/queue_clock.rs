@@ -161,7 +161,7 @@ mod tests {
         let mut clock = QueueClock::default();
         let entries = 200_000;
         let time = |sequence: u64| WallTime(sequence as i64 * 10_000);
-        for sequence in (1..=entries) {
+        for sequence in 1..=entries {
             clock.mark(sequence, time(sequence));
         }
 

@@ -112,7 +112,7 @@ fn an_unhealthy_worker_finishes_its_steps_and_gets_none_until_it_recovers() {
 fn five_staging_failures_cost_no_attempt() {
     for step in [task("a"), task("a").non_idempotent(), task("a").exclusive()] {
         let (mut harness, run) = setup(&[WORKER], &[step]);
-        for _ in (0..STAGING_FAILURES_MAX) {
+        for _ in 0..STAGING_FAILURES_MAX {
             fail_staging(&mut harness, "a");
         }
         finish(&mut harness, "a", TrialStatus::Succeeded);
@@ -126,7 +126,7 @@ fn the_sixth_staging_failure_fails_the_step_with_its_reason() {
         &[WORKER],
         &[task("a").attempts(3).on_failure("h"), task("h")],
     );
-    for _ in (0..=STAGING_FAILURES_MAX) {
+    for _ in 0..=STAGING_FAILURES_MAX {
         fail_staging(&mut harness, "a");
     }
 
@@ -173,7 +173,7 @@ fn a_step_that_waits_for_another_worker_reports_its_staging_failure() {
 fn each_attempt_has_its_own_staging_failures() {
     let (mut harness, run) = setup(&[WORKER], &[task("a").attempts(2)]);
     for ending in [FAILED, TrialStatus::Succeeded] {
-        for _ in (0..STAGING_FAILURES_MAX) {
+        for _ in 0..STAGING_FAILURES_MAX {
             fail_staging(&mut harness, "a");
         }
         finish(&mut harness, "a", ending);

@@ -77,7 +77,7 @@ fn tiny_steps_do_not_take_the_cpus_that_another_namespace_waits_for() {
     let mut harness = Harness::new(2);
     harness.submit_to("etl", &many(40, |step| step.cpus(100)));
     harness.submit_to("ml", &[task("first")]);
-    for _ in (0..10) {
+    for _ in 0..10 {
         finish_oldest(&mut harness, 0);
     }
     assert_eq!((harness.leases_in("etl"), harness.leases_in("ml")), (10, 1));
@@ -113,7 +113,7 @@ fn a_large_step_starts_although_all_namespaces_have_small_ones() {
         harness.submit_to(namespace, &many(110, |step| step));
     }
 
-    for _ in (0..8) {
+    for _ in 0..8 {
         finish_oldest(&mut harness, 1);
     }
     harness.submit_to("ml", &[task("large").cpus(4_000).priority(-1)]);
@@ -150,7 +150,7 @@ fn weights_hold_for_any_number_of_slots() {
             harness.submit_to(namespace, &many(100, |step| step));
         }
 
-        for _ in (0..16) {
+        for _ in 0..16 {
             finish_oldest(&mut harness, 1);
         }
         let mut held = 0;

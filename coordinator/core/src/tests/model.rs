@@ -333,7 +333,7 @@ impl Model<'_> {
             let mut own = inputs.clone();
             own.extend(without_list_flags(&results));
             let (succeeds, outputs) =
-                self.run_frame(reducer, &own, &append_index(indices, items.len() as u32));
+                self.run_frame(*reducer, &own, &append_index(indices, items.len() as u32));
             if !succeeds {
                 return (Failed, Values::new());
             }

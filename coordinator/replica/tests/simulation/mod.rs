@@ -221,7 +221,7 @@ impl Simulation {
         }
 
         if self.rng.one_in(3_000) {
-            for member_index in (0..self.members.len()) {
+            for member_index in 0..self.members.len() {
                 self.crash(member_index);
             }
         }

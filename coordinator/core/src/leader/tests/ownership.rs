@@ -119,7 +119,7 @@ fn outcomes_from_before_a_restore_are_accepted() {
 
         harness.send_hello_as(worker, stream, 1, &[(1, LeaseState::Finished)]);
         harness.confirm();
-        for _ in (0..3) {
+        for _ in 0..3 {
             harness.apply();
         }
         harness.actions.clear();

@@ -19,7 +19,7 @@ impl State {
             );
             let (used, leases) = held.entry(namespace).or_default();
             *used = used.plus(class.allocation());
-            *leases = *leases + 1;
+            *leases += 1;
 
             // Quotas and workers may have changed since older leases were granted.
             if lease.granted_at == self.last_applied.0 {
