@@ -15,8 +15,9 @@ use crate::plugin::Plugin;
 use crate::time::Span;
 use crate::value::Value;
 
-/// Variables that a submission adds to `env`, and that differ from run to run.
-const TRACKER_RUN_VARIABLES: [&str; 2] = ["MLFLOW_RUN_ID", "MLFLOW_DAGMAR_RUN"];
+/// A submission with a tracker adds both to `env`, with an id that differs from run to run.
+const MLFLOW_RUN_VARIABLE: &str = "MLFLOW_RUN_ID";
+const TRACKER_RUN_VARIABLE: &str = "MLFLOW_DAGMAR_RUN";
 
 /// One computation with its policy. Equal tasks of a graph share one entry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -307,11 +308,16 @@ fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut Field
         executor,
     } = environment;
 
+    let tracker_run = env
+        .iter()
+        .find(|(name, _)| name == TRACKER_RUN_VARIABLE)
+        .map(|(_, run)| run);
     for (name, value) in env {
         let effect = match name.as_str() {
             // It only records what `container` resolved to.
             PINNED_IMAGE_VARIABLE => continue,
-            name if TRACKER_RUN_VARIABLES.contains(&name) => Observation,
+            // Any other run is one that the user has named, and that the step may read.
+            MLFLOW_RUN_VARIABLE | TRACKER_RUN_VARIABLE if tracker_run == Some(value) => Observation,
             _ => Computation,
         };
         fields.set_entry(effect, "env", name, Value::text(value));

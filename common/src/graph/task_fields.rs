@@ -273,9 +273,22 @@ mod tests {
         check("cache", Observation, |task| {
             task.cache = Some(CachePolicy::default());
         });
-        check("env.MLFLOW_RUN_ID", Observation, |task| {
+    }
+
+    #[test]
+    fn only_the_mlflow_run_of_the_tracker_is_no_input() {
+        check("env.MLFLOW_RUN_ID", Computation, |task| {
             task.environment.env = vec![("MLFLOW_RUN_ID".into(), "1".into())];
         });
+
+        let original = original();
+        let mut tracked = original.clone();
+        for name in ["MLFLOW_DAGMAR_RUN", "MLFLOW_RUN_ID"] {
+            tracked.environment.env.push((name.into(), "1".into()));
+        }
+        let changed = tracked.changed_fields(&original);
+        let effects = changed.iter().map(|field| field.effect);
+        assert_eq!(Vec::from_iter(effects), [Observation; 2]);
     }
 
     #[test]

@@ -182,11 +182,14 @@ impl<'a> Lister<'a> {
 
     fn includes_tracked(&self, path: &Path) -> bool {
         let location = self.root.join(path);
-        if path.iter().any(is_state) || self.is_state_or_data(&location) {
+        if self.is_state_or_data(&location) {
             return false;
         }
-        self.is_upload()
-            || !(path.iter().any(is_generated) || self.exclusions.is_private(&location))
+        if self.is_upload() {
+            return true;
+        }
+        let is_derived = path.iter().any(|name| is_state(name) || is_generated(name));
+        !is_derived && !self.exclusions.is_private(&location)
     }
 
     fn is_state_or_data(&self, location: &Path) -> bool {
@@ -229,8 +232,14 @@ impl<'a> Lister<'a> {
         self.add_repository(&directory)?;
 
         // An outer rule such as `clone/*` matches all the files, but not their directory.
+        // libgit2 does not look at the directories above a file that a `!` rule matches.
+        let is_ignored = |path: &Path| {
+            path.ancestors()
+                .take_while(|above| *above != directory)
+                .any(|above| outer.libgit2_ignores(above))
+        };
         let added = &self.found.files[first..];
-        if self.is_upload() && added.iter().all(|(path, _)| outer.libgit2_ignores(path)) {
+        if self.is_upload() && added.iter().all(|(path, _)| is_ignored(path)) {
             self.found.files.truncate(first);
             self.found.excluded.insert(directory);
         }

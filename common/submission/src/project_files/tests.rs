@@ -147,6 +147,22 @@ fn a_nested_repository_does_not_escape_the_outer_rules() {
 }
 
 #[test]
+fn a_negation_below_an_ignored_directory_uploads_no_nested_repository() {
+    let fixture = Fixture::with("data/customers.csv data/raw/x.dvc");
+    fixture.write(".gitignore", b"data/*\n!*.dvc\n");
+    fixture.init("", "");
+    fixture.init("data", "customers.csv raw/x.dvc");
+    assert_eq!(fixture.uploaded(), ".gitignore");
+}
+
+#[test]
+fn a_tracked_state_directory_of_another_project_is_uploaded() {
+    let fixture = Fixture::with("fixtures/.dagmar/manifest");
+    fixture.init("", "fixtures/.dagmar/manifest");
+    assert_eq!(fixture.uploaded(), "fixtures/.dagmar/manifest");
+}
+
+#[test]
 fn submodules_are_listed_even_in_an_ignored_directory() {
     let fixture = Fixture::with("vendor/other vendor/lib/.flake8 absent/a absent/.hidden");
     fixture.write(".gitignore", b"vendor\n");

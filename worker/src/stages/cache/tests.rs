@@ -96,7 +96,10 @@ fn a_key_has_the_definition_and_not_the_policy() {
     let mut renamed = cached(|task| {
         task.max_attempts = 9;
         task.resources.cpu_millis = 4_000;
-        task.environment.env = vec![("MLFLOW_RUN_ID".into(), "1".into())];
+        task.environment.env = vec![
+            ("MLFLOW_DAGMAR_RUN".into(), "1".into()),
+            ("MLFLOW_RUN_ID".into(), "1".into()),
+        ];
     });
     renamed.name.path = "other".into();
     assert_eq!(key(&workspaces, &renamed, &nothing), plain);
