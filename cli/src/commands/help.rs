@@ -103,14 +103,15 @@ pub fn execute(session: &BaseSession, arguments: &HelpArguments) -> CommandResul
 /// guide that shares its name with a command is `NAME.md`.
 fn topic_help(topic: &str) -> Result<String, Error> {
     let guides = Guides::load()?;
-    let matches = guides.search(topic.trim_end_matches(".md"));
-    let best = matches.first();
     let command = command_help(topic);
     if command.is_none()
         && let Some(guide) = guides.get(topic.trim_end_matches(".md"))
     {
         return Ok(guide.text.clone());
     }
+
+    let matches = guides.search(topic.trim_end_matches(".md"));
+    let best = matches.first();
 
     let explanations = dagmar_compiler::explain(topic);
     let explanations = explanations

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::io::BufReader;
 
 use dagmar_common::error::{Code, Error};
 use flate2::read::ZlibDecoder;
@@ -35,7 +36,8 @@ pub enum Relevance {
 
 impl Guides {
     pub fn load() -> Result<Guides, Error> {
-        let pages = serde_json::from_reader(ZlibDecoder::new(PACKED)).map_err(|error| {
+        let json = BufReader::new(ZlibDecoder::new(PACKED));
+        let pages = serde_json::from_reader(json).map_err(|error| {
             Error::new(
                 Code::Internal,
                 format!("cannot read the embedded guides: {error}"),
