@@ -172,7 +172,7 @@ impl Tree {
             let entry_bytes = entry.memory_bytes();
             bytes += entry_bytes;
             if bytes > TREE_MEMORY_BYTES_MAX {
-                return Err(too_large());
+                return Err(too_large_together());
             }
             load.grow(entry_bytes)?;
             entries.push(entry);
@@ -441,6 +441,13 @@ pub fn too_large() -> Error {
             TREE_NAMES_BYTES_MAX >> 20
         ))
         .with_help("split it into several directories")
+}
+
+/// Each of the artifacts is valid, so a caller must not go on as if they were missing.
+fn too_large_together() -> Error {
+    let limit = TREE_MEMORY_BYTES_MAX >> 20;
+    let message = format!("the list of files in these artifacts exceeds the limit of {limit} MiB");
+    Error::new(Code::Usage, message).with_help("store fewer files, or an archive of them")
 }
 
 /// The error for a path that leaves the directory of a step through a link.

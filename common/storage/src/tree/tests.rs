@@ -508,3 +508,14 @@ fn links_are_followed_only_as_far_as_a_path_can_reach() {
         );
     }
 }
+
+/// Readers of a record take `BadProject` for a forged listing, and go on without its files.
+#[test]
+fn a_combined_listing_over_the_limit_is_not_mistaken_for_an_invalid_one() {
+    let entry = Entry {
+        path: PathBuf::from("x".repeat(1 << 20)).into(),
+        kind: EntryKind::EmptyDir,
+    };
+    let error = Tree::collect(&crate::NoBlobs, || Ok(Some(entry.clone()))).unwrap_err();
+    assert_eq!(error.code, Code::Usage, "{error}");
+}
