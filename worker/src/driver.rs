@@ -400,7 +400,7 @@ impl WorkerDriver {
                     id.namespace()
                 );
                 if !has_successor && let Some(supervisor) = tenant.mailbox.supervisor() {
-                    supervisor.kill_with_tasks();
+                    supervisor.kill_supervisor_and_tasks();
                 }
             }
         }
@@ -569,6 +569,10 @@ impl WorkerDriver {
             return;
         };
         tenant.phase = phase;
+        if let Some(supervisor) = recovery.supervisor {
+            tenant.mailbox.assume_supervisor(supervisor);
+        }
+
         for lease in &recovery.leases {
             self.owners.insert(lease.fence, id.clone());
             if matches!(lease.state, RecoveredState::Running { .. }) {
@@ -682,8 +686,7 @@ impl WorkerDriver {
             return;
         };
 
-        // Before it has a supervisor, nothing says which processes are its own.
-        if tenant.phase != Phase::Running {
+        if !matches!(tenant.phase, Phase::Running | Phase::AdoptingLate) {
             return;
         }
         let namespace = id.namespace();
@@ -698,13 +701,14 @@ impl WorkerDriver {
             });
         }
 
+        // After a restart of the host, a tenant that still adopts has trials but no processes.
         let Some(supervisor) = tenant.mailbox.supervisor() else {
-            return;
+            return self.on_killed(id, fences);
         };
         let host = self.host.clone();
         let id = id.clone();
         let kill = move || {
-            supervisor.kill_with_tasks();
+            supervisor.kill_supervisor_and_tasks();
             host.report(id, vec![Report::Killed(fences)]);
         };
         if let Err(error) = spawn_thread("kill", kill) {

@@ -14,17 +14,20 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use dagmar_common::ids::Digest;
 use dagmar_storage::files;
-use dagmar_supervisor::procfs;
 use dagmar_supervisor::protocol::{
     Event, FrameReader, ListedTask, OnClose, Request, RequestBatch, VERSION,
 };
 use dagmar_supervisor::sync::lock;
+use dagmar_supervisor::{ARGUMENT, procfs};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::process::{Signal, WaitOptions};
 use tracing::{debug, warn};
 
 use crate::run_as;
+
+const PROCESS_NAME: &str = "dagmar-supervisor";
 
 /// The time limit for finding and killing the processes of a supervisor that died.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,7 +70,6 @@ pub struct SupervisorClient {
     write_lock: Mutex<()>,
     child: Mutex<Option<Child>>,
     pid: u32,
-    start_ticks: Option<u64>,
     reader: Mutex<Option<JoinHandle<()>>>,
     closing: Arc<AtomicBool>,
     detaching: Arc<AtomicBool>,
@@ -105,26 +107,18 @@ impl SupervisorMark {
         let text = std::fs::read_to_string("/proc/sys/kernel/random/uuid")?;
         Ok(SupervisorMark(text.trim().to_owned()))
     }
-}
 
-/// Identifies a supervisor, so that any thread can end it.
-#[derive(Clone, Debug)]
-pub struct SupervisorProcess {
-    pid: u32,
-    /// Tells it from a later process with its pid.
-    start_ticks: Option<u64>,
-    mark: SupervisorMark,
-}
-
-impl SupervisorProcess {
     /// Kills the supervisor and every process that it has started, and waits until they are gone.
-    pub fn kill_with_tasks(&self) {
-        let is_running =
-            |stat: procfs::ProcessStat| !stat.zombie && Some(stat.start_ticks) == self.start_ticks;
-        let is_supervisor = |pid| pid == self.pid && procfs::stat(pid).is_some_and(is_running);
+    pub fn kill_supervisor_and_tasks(&self) {
+        let command_line = format!("{PROCESS_NAME}\0{ARGUMENT}\0{}\0", self.public_name());
         kill_all(SWEEP_TIMEOUT, |pid| {
-            is_supervisor(pid) || is_marked(pid, &self.mark)
+            command_line_of(pid) == command_line.as_bytes() || is_marked(pid, self)
         });
+    }
+
+    /// Names the supervisor on its command line, where other users must not learn the mark.
+    fn public_name(&self) -> String {
+        Digest::of(self.0.as_bytes()).to_string()
     }
 }
 
@@ -148,8 +142,9 @@ impl SupervisorClient {
         let (socket_end, child_end) = UnixStream::pair()?;
         let mut command = run_as::command(binary);
         command
-            .arg0("dagmar-supervisor")
-            .arg(dagmar_supervisor::ARGUMENT)
+            .arg0(PROCESS_NAME)
+            .arg(ARGUMENT)
+            .arg(mark.public_name())
             // Steps can read the environment of the process that started them.
             .env_clear()
             .stdin(Stdio::from(OwnedFd::from(child_end)))
@@ -256,7 +251,6 @@ impl SupervisorClient {
             write_lock: Mutex::default(),
             child: Mutex::new(child),
             pid,
-            start_ticks,
             reader: Mutex::new(Some(reader)),
             closing,
             detaching,
@@ -300,12 +294,8 @@ impl SupervisorClient {
         self.pid
     }
 
-    pub fn process(&self) -> SupervisorProcess {
-        SupervisorProcess {
-            pid: self.pid,
-            start_ticks: self.start_ticks,
-            mark: self.mark.clone(),
-        }
+    pub fn mark(&self) -> &SupervisorMark {
+        &self.mark
     }
 
     /// Whether SIGTERM was sent to the supervisor, which blocks that signal.
@@ -617,9 +607,13 @@ fn is_marked(pid: u32, mark: &SupervisorMark) -> bool {
     procfs::marks_of(pid).supervisor.as_deref() == Some(mark.0.as_bytes())
 }
 
+fn command_line_of(pid: u32) -> Vec<u8> {
+    std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()
+}
+
 /// Whether a process is a supervisor or a guard; both end by themselves.
 fn is_helper(pid: u32) -> bool {
-    let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let line = command_line_of(pid);
     line.starts_with(b"dagmar-supervisor\0") || line.starts_with(b"dagmar-guard\0")
 }
 

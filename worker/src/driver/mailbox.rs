@@ -18,7 +18,7 @@ use super::DriverOutput;
 use super::recovery::Recovery;
 use super::room::Holdings;
 use crate::executor::disk_use::{DiskCulprit, TrialFiles};
-use crate::supervisor::SupervisorProcess;
+use crate::supervisor::SupervisorMark;
 
 /// What the driver asks of a tenant, which handles it in order.
 #[expect(
@@ -126,7 +126,7 @@ struct Contents {
     has_rung: bool,
     /// How often the tenant has taken its requests.
     turns: u64,
-    supervisor: Option<SupervisorProcess>,
+    supervisor: Option<SupervisorMark>,
 }
 
 impl Mailbox {
@@ -173,11 +173,16 @@ impl Mailbox {
     /// A tenant names a new supervisor here, and takes its requests, before that one starts a
     /// trial. So a stop that was pushed before [`supervisor`](Self::supervisor) was read is either
     /// seen in time, or its trial runs under the supervisor that was read.
-    pub fn set_supervisor(&self, supervisor: SupervisorProcess) {
+    pub fn set_supervisor(&self, supervisor: SupervisorMark) {
         lock(&self.contents).supervisor = Some(supervisor);
     }
 
-    pub fn supervisor(&self) -> Option<SupervisorProcess> {
+    /// Names the supervisor of an earlier daemon, unless the tenant has named one by now.
+    pub fn assume_supervisor(&self, supervisor: SupervisorMark) {
+        lock(&self.contents).supervisor.get_or_insert(supervisor);
+    }
+
+    pub fn supervisor(&self) -> Option<SupervisorMark> {
         lock(&self.contents).supervisor.clone()
     }
 }

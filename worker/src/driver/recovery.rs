@@ -14,6 +14,7 @@ use dagmar_worker_core::{RecoveredLease, RecoveredState, StopCause};
 use crate::executor::gpus::GpuClaims;
 use crate::executor::journal;
 use crate::executor::process::TrialRunner;
+use crate::supervisor::SupervisorMark;
 use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial};
 
 #[derive(Default)]
@@ -23,6 +24,8 @@ pub(super) struct Recovery {
     pub tasks: BTreeMap<Fence, Arc<Task>>,
     /// If the earlier daemon has crashed: how far its trials without an outcome had come.
     pub crashed: BTreeMap<Fence, LeaseState>,
+    /// The supervisor under which the assumed trials run. None if the host has restarted.
+    pub supervisor: Option<SupervisorMark>,
 }
 
 impl Recovery {
@@ -62,7 +65,10 @@ impl Recovery {
         let leftovers = Leftovers::read(&root.join(trial_records::FILE))?;
         let mut starts = journal::read(&root.join(journal::FILE))?;
 
-        let mut recovery = Recovery::default();
+        let mut recovery = Recovery {
+            supervisor: leftovers.mark().cloned(),
+            ..Recovery::default()
+        };
         let mut held_gpus = Vec::new();
         for (fence, open) in leftovers.open {
             if open.outcome.is_none()

@@ -202,7 +202,7 @@ impl Tenant {
         let logs = host.logs.clone();
         let mut runner =
             TrialRunner::adopt_or_start(logs, &config, host.cpu_millis, &stages, listener)?;
-        mailbox.set_supervisor(runner.supervisor.process());
+        mailbox.set_supervisor(runner.supervisor.mark().clone());
         stages.link_executor(ExecutorLink {
             inherited: config.inherited_variables(),
             logs: Some(host.logs.clone()),
@@ -565,7 +565,8 @@ impl Tenant {
         let logs = self.host.logs.clone();
         match TrialRunner::with_logs(logs, &self.config, self.host.cpu_millis, listener) {
             Ok(runner) => {
-                self.mailbox.set_supervisor(runner.supervisor.process());
+                self.mailbox
+                    .set_supervisor(runner.supervisor.mark().clone());
                 self.runner = runner;
                 self.needs_supervisor = false;
             }

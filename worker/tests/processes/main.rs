@@ -92,6 +92,7 @@ fn main() -> ExitCode {
         tenants::a_stuck_tenant_costs_only_its_own_steps_and_recovers,
         tenants::a_shutdown_ends_the_steps_of_a_stuck_tenant,
         tenants::a_slow_adoption_delays_no_other_tenant_and_loses_no_step,
+        tenants::a_tenant_that_hangs_during_adoption_is_killed_and_recovers,
     ];
     let exclusive = trials![write: basic::the_file_limit_is_raised_only_for_the_supervisor];
     let mut options = Arguments::from_args();

@@ -1,6 +1,7 @@
 //! A driver with two namespaces, of which one is stuck. The tests pass the time in.
 
 use std::fs;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -268,5 +269,30 @@ pub fn a_slow_adoption_delays_no_other_tenant_and_loses_no_step() {
     source.release.send(()).unwrap();
     fs::write(source.directory(&confined(STUCK)).join("here/go"), "").unwrap();
     assert_eq!(second.await_end(running), LeaseState::Finished);
+    second.driver.shut_down();
+}
+
+pub fn a_tenant_that_hangs_during_adoption_is_killed_and_recovers() {
+    let source = Source::new();
+    let mut first = Worker::start(&source, &[]);
+    let running = first.start_long_step();
+    first.driver.detach();
+
+    source.is_armed.store(true, Ordering::SeqCst);
+    let mut second = Worker::start(&source, &[STUCK]);
+    second.pass(TENANT_LOST_AFTER);
+    assert_eq!(second.await_end(running), LeaseState::Gone);
+    assert!(!second.has_stuck_processes());
+    // A supervisor that survived could start the trials in its queue.
+    let socket = source.directory(&confined(STUCK)).join("socket");
+    eventually("the supervisor is gone", || {
+        UnixStream::connect(&socket).is_err()
+    });
+
+    source.release.send(()).unwrap();
+    eventually("the tenant runs steps again", || {
+        second.now.boot = second.now.boot + Span::from_secs(1);
+        second.run(STUCK) == LeaseState::Finished
+    });
     second.driver.shut_down();
 }

@@ -134,7 +134,7 @@ fn adopt(
 
     // The second list arrives after all unacknowledged exits.
     hello.push(&Request::List);
-    supervisor.send(&hello)?;
+    supervisor.send_initial(&hello)?;
     let runner = TrialRunner::new(config, supervisor, shared, leftovers.open, adopted)?;
     Ok(TrialRunner {
         is_adopted: true,
