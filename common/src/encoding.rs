@@ -4,7 +4,9 @@
 //! files guard it; see "A stored format" in `CONTRIBUTING.md`.
 
 use bincode::config::{self, Configuration};
-use bincode::{BorrowDecode, Encode};
+use bincode::de::read::Reader;
+use bincode::error::DecodeError;
+use bincode::{BorrowDecode, Decode, Encode};
 use thiserror::Error;
 
 const CONFIG: Configuration = config::standard();
@@ -50,4 +52,54 @@ pub fn decode_first<'a, T: BorrowDecode<'a, ()>>(
         bincode::borrow_decode_from_slice(bytes, CONFIG.with_limit::<DECODED_BYTES_MAX>())
     };
     decoded.map_err(|error| EncodingError::Invalid(error.to_string()))
+}
+
+/// Like [`decode`], but tells `meter` the stored length of each field, and stops at its error.
+pub fn decode_metered<T: Decode<()>, E: From<EncodingError>>(
+    bytes: &[u8],
+    meter: impl FnMut(usize) -> Result<(), E>,
+) -> Result<T, E> {
+    let mut reader = MeteredReader {
+        rest: bytes,
+        meter,
+        refusal: None,
+    };
+    let decoded = if bytes.len() <= SHORT_INPUT_BYTES {
+        bincode::decode_from_reader(&mut reader, CONFIG.with_limit::<SHORT_DECODED_BYTES_MAX>())
+    } else {
+        bincode::decode_from_reader(&mut reader, CONFIG.with_limit::<DECODED_BYTES_MAX>())
+    };
+
+    if let Some(refusal) = reader.refusal {
+        return Err(refusal);
+    }
+    let value = decoded.map_err(|error| EncodingError::Invalid(error.to_string()))?;
+    if !reader.rest.is_empty() {
+        return Err(EncodingError::TrailingBytes.into());
+    }
+    Ok(value)
+}
+
+/// It offers no `peek_read`, so every field passes through `read`.
+struct MeteredReader<'a, M, E> {
+    rest: &'a [u8],
+    meter: M,
+    refusal: Option<E>,
+}
+
+impl<M: FnMut(usize) -> Result<(), E>, E> Reader for MeteredReader<'_, M, E> {
+    fn read(&mut self, field: &mut [u8]) -> Result<(), DecodeError> {
+        let Some((stored, rest)) = self.rest.split_at_checked(field.len()) else {
+            let additional = field.len() - self.rest.len();
+            return Err(DecodeError::UnexpectedEnd { additional });
+        };
+        if let Err(refusal) = (self.meter)(field.len()) {
+            self.refusal = Some(refusal);
+            return Err(DecodeError::LimitExceeded);
+        }
+
+        field.copy_from_slice(stored);
+        self.rest = rest;
+        Ok(())
+    }
 }

@@ -339,3 +339,7 @@ pub const PIPELINE_HISTORY_MAX: u32 = 100;
 pub const BACKFILL_PARTITIONS_MAX: u32 = 20_000;
 /// The idempotency keys that a deployed pipeline remembers.
 pub const IDEMPOTENCY_KEYS_MAX: u32 = 10_000;
+
+/// The memory of the listings and traces that a worker has loaded for one namespace. The largest
+/// tree fits.
+pub const LOADED_BYTES_MAX: usize = 448 << 20;

@@ -147,7 +147,7 @@ impl<'a> HashOnlyFiles<'a> {
                 .shared_inputs
                 .is_some_and(|shared| self.visited.insert(shared))
             {
-                for input in trace.load_shared_inputs(self.store)?.0.iter() {
+                for input in trace.load_shared_inputs(self.store)?.inputs.iter() {
                     self.add_input(input);
                 }
             }

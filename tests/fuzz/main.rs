@@ -1,6 +1,7 @@
 //! Fuzzing in every `cargo test`: each target runs on mutations of its seeds, the same ones each
 //! time, and within a limit of memory.
 
+mod expansion;
 mod memory;
 mod mutations;
 mod targets;

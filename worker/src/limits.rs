@@ -13,9 +13,7 @@ pub const TENANT_LOST_AFTER: Span = LOST_AFTER;
 /// The large values of a step, counted for each reference after the first. More fails the step.
 pub const REPEATED_VALUES_BYTES_MAX: usize = 512 << 20;
 
-/// The listings of directories and the traces that a tenant has loaded. The largest tree fits.
-pub const LOADED_BYTES_MAX: usize = 448 << 20;
-/// How long a further one waits for that memory. Then its trial is returned.
+/// How long a listing or a trace waits for its part of `LOADED_BYTES_MAX`. Then its trial is returned.
 pub const LOAD_TIMEOUT: Span = Span::from_secs(120);
 
 /// Connections to one socket that have not sent their request. The oldest is told to try again.

@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Stdio;
 
 use dagmar_common::error::{Code, Error};
+use dagmar_storage::NoBlobs;
 use dagmar_storage::files;
 use dagmar_storage::trace::{FileHashes, TracedPath};
 use dagmar_tracer::Layout;
@@ -36,7 +37,7 @@ pub fn check() -> Result<(), Error> {
         project,
         ..Layout::default()
     };
-    let observed = dagmar_tracer::observe(&report, &layout, &FileHashes::default());
+    let observed = dagmar_tracer::observe(&report, &layout, &FileHashes::default(), &NoBlobs);
     let saw_input = observed
         .inputs
         .iter()

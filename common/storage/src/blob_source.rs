@@ -27,6 +27,11 @@ pub trait BlobSource {
         self.open_blob(blob)
     }
 
+    /// Says how much memory a record takes so far. A source that serves many callers may refuse.
+    fn hold_for_decoding(&self, _bytes: usize) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// What the trees and traces from this source may take in memory together. None: no limit.
     fn load_budget(&self) -> Option<&Arc<LoadBudget>> {
         None

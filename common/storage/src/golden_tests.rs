@@ -142,6 +142,7 @@ fn a_trace_is_stable() {
             returns: vec!["model".into()],
             log: Some(digest(9)),
         }),
+        charge: crate::Charge::default(),
     };
     let golden = OneBlob(frozen("trace-v1.bin", &trace.to_bytes()));
     assert_eq!(Trace::load(&golden, digest(0)), Ok(trace));
@@ -149,7 +150,7 @@ fn a_trace_is_stable() {
 
 #[test]
 fn shared_inputs_are_stable() {
-    let shared = SharedInputs(inputs());
+    let shared = SharedInputs::new(inputs());
     let golden = OneBlob(frozen("shared-inputs-v1.bin", &shared.to_bytes()));
     assert_eq!(SharedInputs::load(&golden, digest(0)), Ok(shared));
 }
@@ -187,6 +188,7 @@ fn recorded_results_are_stable() {
         parameters: [(Arc::from("seed"), digest(3))].into(),
         known_values: [digest(4)].into(),
         steps: [(Arc::from("fit"), step)].into(),
+        charge: crate::Charge::default(),
     };
     let golden = OneBlob(frozen("recorded-results-v1.bin", &results.to_bytes()));
     assert_eq!(RecordedResults::load(&golden, digest(0)), Ok(results));

@@ -17,6 +17,7 @@ pub mod hash_memo;
 mod item_catalog;
 mod load_budget;
 pub mod log_segments;
+pub mod metered;
 pub mod prerelease;
 pub mod references;
 pub mod regular_file;

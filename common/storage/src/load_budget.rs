@@ -4,20 +4,28 @@
 //! known only once it is loaded, so two large loads could each hold half of the budget and wait for
 //! the rest. They therefore take turns.
 
+use std::fmt;
 use std::fs::File;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, ThreadId};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
+use bincode::{Decode, Encode};
 use dagmar_common::error::{Code, Error};
 
 /// A load needs the turn to grow beyond this.
 const SMALL_LOAD_BYTES_MAX: usize = 1 << 20;
+/// How often a load that waits for memory has the memos dropped.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct LoadBudget {
     bytes_max: usize,
     /// How long a load waits for memory that others hold.
     timeout: Duration,
+    reclaim: Box<dyn Fn() + Send + Sync>,
     usage: Mutex<Usage>,
     released: Condvar,
 }
@@ -30,10 +38,16 @@ struct Usage {
 }
 
 impl LoadBudget {
-    pub fn new(bytes_max: usize, timeout: Duration) -> Arc<LoadBudget> {
+    /// `reclaim` drops what is kept only to save work. Any thread may call it during a load.
+    pub fn new(
+        bytes_max: usize,
+        timeout: Duration,
+        reclaim: impl Fn() + Send + Sync + 'static,
+    ) -> Arc<LoadBudget> {
         Arc::new(LoadBudget {
             bytes_max,
             timeout,
+            reclaim: Box::new(reclaim),
             usage: Mutex::default(),
             released: Condvar::new(),
         })
@@ -41,6 +55,42 @@ impl LoadBudget {
 
     fn usage(&self) -> MutexGuard<'_, Usage> {
         self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn release(&self, bytes: usize) {
+        self.usage().bytes -= bytes;
+        self.released.notify_all();
+    }
+
+    /// Waits until there is room for `bytes` and, with `needs_turn`, no other thread has the turn.
+    fn wait_for(&self, bytes: usize, needs_turn: bool) -> Result<MutexGuard<'_, Usage>, Error> {
+        let this_thread = thread::current().id();
+        let is_full = |usage: &Usage| usage.bytes + bytes > self.bytes_max;
+        let must_wait = |usage: &mut Usage| {
+            let is_turn_taken = usage
+                .large_loader
+                .is_some_and(|loader| loader != this_thread);
+            (needs_turn && is_turn_taken) || is_full(usage)
+        };
+
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            let must_reclaim = is_full(&self.usage());
+            if must_reclaim {
+                (self.reclaim)();
+            }
+
+            let (usage, wait) = self
+                .released
+                .wait_timeout_while(self.usage(), RECLAIM_INTERVAL.min(self.timeout), must_wait)
+                .unwrap_or_else(PoisonError::into_inner);
+            if !wait.timed_out() {
+                return Ok(usage);
+            }
+            if Instant::now() >= deadline {
+                return Err(self.limit_error(Code::Busy));
+            }
+        }
     }
 
     fn limit_error(&self, code: Code) -> Error {
@@ -53,11 +103,40 @@ impl LoadBudget {
     }
 }
 
-/// Memory that stays reserved until the last clone is dropped.
+/// Memory that stays reserved until the last clone is dropped. As a field of a record, it is neither
+/// stored nor compared.
 #[derive(Clone, Default)]
 pub struct Charge {
     _reservation: Option<Arc<Reservation>>,
 }
+
+impl PartialEq for Charge {
+    fn eq(&self, _: &Charge) -> bool {
+        true
+    }
+}
+
+impl Eq for Charge {}
+
+impl fmt::Debug for Charge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Charge")
+    }
+}
+
+impl Encode for Charge {
+    fn encode<E: Encoder>(&self, _: &mut E) -> Result<(), EncodeError> {
+        Ok(())
+    }
+}
+
+impl<C> Decode<C> for Charge {
+    fn decode<D: Decoder<Context = C>>(_: &mut D) -> Result<Charge, DecodeError> {
+        Ok(Charge::default())
+    }
+}
+
+bincode::impl_borrow_decode!(Charge);
 
 struct Reservation {
     budget: Arc<LoadBudget>,
@@ -66,8 +145,7 @@ struct Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.budget.usage().bytes -= self.bytes;
-        self.budget.released.notify_all();
+        self.budget.release(self.bytes);
     }
 }
 
@@ -126,33 +204,26 @@ impl Load {
 
         let total = reserved.saturating_add(bytes);
         if total > budget.bytes_max {
-            return Err(budget.limit_error(Code::BadProject));
+            return Err(budget.limit_error(Code::Usage));
         }
 
         let needs_turn = total > SMALL_LOAD_BYTES_MAX;
-        let this_thread = thread::current().id();
-        let must_wait = |usage: &mut Usage| {
-            let is_turn_taken = usage
-                .large_loader
-                .is_some_and(|loader| loader != this_thread);
-            (needs_turn && is_turn_taken) || usage.bytes + bytes > budget.bytes_max
-        };
-
-        let (mut usage, wait) = budget
-            .released
-            .wait_timeout_while(budget.usage(), budget.timeout, must_wait)
-            .unwrap_or_else(PoisonError::into_inner);
-        if wait.timed_out() {
-            return Err(budget.limit_error(Code::Busy));
-        }
-
+        let mut usage = budget.wait_for(bytes, needs_turn)?;
         if needs_turn && usage.large_loader.is_none() {
-            usage.large_loader = Some(this_thread);
+            usage.large_loader = Some(thread::current().id());
             self.turn = Some(Turn(budget.clone()));
         }
         usage.bytes += bytes;
         *reserved = total;
         Ok(())
+    }
+
+    pub fn shrink_to(&mut self, bytes: usize) {
+        if let Some(reservation) = &mut self.reservation {
+            let excess = reservation.bytes.saturating_sub(bytes);
+            reservation.bytes -= excess;
+            reservation.budget.release(excess);
+        }
     }
 
     pub fn finish(self) -> Charge {
@@ -176,8 +247,8 @@ mod tests {
 
     #[test]
     fn memory_is_held_until_the_last_clone_of_a_charge_is_dropped() {
-        let budget = LoadBudget::new(10 * MIB, Duration::ZERO);
-        assert_eq!(charge(&budget, 11 * MIB).err(), Some(Code::BadProject));
+        let budget = LoadBudget::new(10 * MIB, Duration::ZERO, || ());
+        assert_eq!(charge(&budget, 11 * MIB).err(), Some(Code::Usage));
 
         let first = charge(&budget, 6 * MIB).unwrap();
         let clone = first.clone();
@@ -189,8 +260,23 @@ mod tests {
     }
 
     #[test]
+    fn a_memo_is_dropped_only_when_its_memory_is_needed() {
+        let memo = Arc::new(Mutex::new(None));
+        let own_memo = memo.clone();
+        let reclaim = move || *own_memo.lock().unwrap() = None;
+        let budget = LoadBudget::new(10 * MIB, Duration::ZERO, reclaim);
+        *memo.lock().unwrap() = charge(&budget, 6 * MIB).ok();
+
+        assert!(charge(&budget, 4 * MIB).is_ok());
+        assert!(memo.lock().unwrap().is_some());
+
+        assert!(charge(&budget, 5 * MIB).is_ok());
+        assert!(memo.lock().unwrap().is_none());
+    }
+
+    #[test]
     fn only_large_loads_of_other_threads_wait_for_the_turn() {
-        let budget = LoadBudget::new(10 * MIB, Duration::ZERO);
+        let budget = LoadBudget::new(10 * MIB, Duration::ZERO, || ());
         let charge_elsewhere = |bytes| {
             thread::scope(|scope| scope.spawn(|| charge(&budget, bytes).err()).join().unwrap())
         };
@@ -207,7 +293,7 @@ mod tests {
 
     #[test]
     fn loads_that_do_not_fit_together_all_succeed() {
-        let budget = LoadBudget::new(20 * MIB, Duration::from_secs(600));
+        let budget = LoadBudget::new(20 * MIB, Duration::from_secs(600), || ());
         let load_tree = || {
             let mut load = Load::start(Some(&budget));
             for _ in 0..12 {

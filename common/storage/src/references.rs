@@ -208,7 +208,7 @@ impl<'a> References<'a> {
                     .is_some_and(|inputs| hash_only.followed_inputs.insert(inputs))
                 {
                     let shared = trace.load_shared_inputs(self.source);
-                    ignore_unreachable(shared.map(|shared| hash_only.add_inputs(&shared.0)))?;
+                    ignore_unreachable(shared.map(|shared| hash_only.add_inputs(&shared.inputs)))?;
                 }
             }
 

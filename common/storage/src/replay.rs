@@ -15,7 +15,8 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
 use serde_json::json;
 
-use crate::{BlobSource, trace};
+use crate::metered::{self, MeteredRecord};
+use crate::{BlobSource, Charge};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RecordedResults {
@@ -27,6 +28,7 @@ pub struct RecordedResults {
     pub known_values: BTreeSet<Digest>,
     /// By dot path.
     pub steps: BTreeMap<Arc<str>, RecordedStep>,
+    pub charge: Charge,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -68,13 +70,24 @@ pub fn fingerprint(key: &str, value: &Value) -> Digest {
     Digest::of(format!("{key}\0{identity}").as_bytes())
 }
 
+impl MeteredRecord for RecordedResults {
+    const KIND: EnvelopeKind = EnvelopeKind::RecordedResults;
+    const VERSION: u16 = 1;
+    const FILE_BYTES_MAX: u64 = 512 << 20;
+    const FIELD_BYTES: usize = 80;
+
+    fn set_charge(&mut self, charge: Charge) {
+        self.charge = charge;
+    }
+}
+
 impl RecordedResults {
     pub fn load(source: &dyn BlobSource, blob: Digest) -> Result<RecordedResults, Error> {
-        trace::load(source, EnvelopeKind::RecordedResults, blob)
+        metered::load(source, blob)
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        trace::seal(EnvelopeKind::RecordedResults, self)
+        metered::seal(self)
     }
 }
 

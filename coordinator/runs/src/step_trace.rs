@@ -17,7 +17,7 @@ pub fn download(service: &dyn RunService, blob: Digest) -> Result<Trace, Error> 
     };
     let mut trace = Trace::load(&blobs, blob)?;
     let shared = trace.load_shared_inputs(&blobs)?;
-    trace.inputs.extend(shared.0);
+    trace.inputs.extend(shared.inputs);
     trace.inputs.sort_unstable();
     Ok(Trace {
         shared_inputs: None,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
+use dagmar_common::limits::LOADED_BYTES_MAX;
 use dagmar_common::record::display::format_bytes;
 use dagmar_proto::footprint::RequestType;
 use dagmar_proto::v1;
@@ -161,6 +162,20 @@ pub(crate) fn after_loading(bytes: u64) -> Result<(), Error> {
         return Ok(());
     };
     allowance.try_hold(stored_footprint(bytes))
+}
+
+/// For a trace that has grown to `bytes` in memory. No worker records one that it cannot hold, so
+/// the workers' limit applies, also to work outside a call.
+pub(crate) fn while_decoding(bytes: usize) -> Result<(), Error> {
+    if bytes > LOADED_BYTES_MAX {
+        let limit = format_bytes(LOADED_BYTES_MAX as u64);
+        let message = format!("a trace of this run exceeds the limit of {limit} of memory");
+        return Err(Error::new(Code::Usage, message).with_help("remove the run with `dagmar rm`"));
+    }
+    match Allowance::current() {
+        Some(allowance) => allowance.hold_blocking(bytes),
+        None => Ok(()),
+    }
 }
 
 /// Measures a submission that the current call has compiled, as if its client had sent it that way.

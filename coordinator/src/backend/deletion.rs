@@ -36,6 +36,10 @@ impl BlobSource for ClusterBackend {
         self.blobs.open_for_loading(blob)
     }
 
+    fn hold_for_decoding(&self, bytes: usize) -> Result<(), Error> {
+        self.blobs.hold_for_decoding(bytes)
+    }
+
     fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
         self.blobs.read_part(blob, range)
     }

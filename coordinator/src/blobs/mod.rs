@@ -212,6 +212,10 @@ impl BlobSource for ClusterBlobs {
         Ok(file)
     }
 
+    fn hold_for_decoding(&self, bytes: usize) -> Result<(), Error> {
+        allowance::while_decoding(bytes)
+    }
+
     fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
         match (self.store.read_part(blob, range.clone()), &self.shared) {
             (Err(_), Some(shared)) => self.runtime.block_on(shared.store.read_part(blob, range)),

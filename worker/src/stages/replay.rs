@@ -37,6 +37,16 @@ const LISTED_MAX: usize = 20;
 #[derive(Default)]
 pub(super) struct Replays(Mutex<Option<(Digest, Arc<Recording>)>>);
 
+impl Replays {
+    /// Frees the memory of results that no trial is using.
+    pub fn clear(&self) {
+        // Whoever holds the lock may be waiting for memory, and has dropped the old results.
+        if let Ok(mut latest) = self.0.try_lock() {
+            *latest = None;
+        }
+    }
+}
+
 struct Recording {
     results: RecordedResults,
     hashes: FileHashes,
@@ -185,6 +195,8 @@ impl Workspaces {
         if let Some((_, recording)) = latest.as_ref().filter(|(known, _)| *known == blob) {
             return Ok(recording.clone());
         }
+
+        *latest = None;
         let recording = Arc::new(Recording {
             results: RecordedResults::load(self, blob)?,
             hashes: FileHashes::default(),
@@ -218,7 +230,7 @@ impl Workspaces {
             let known = lock(&recording.shared).get(&blob).cloned();
             let shared = match known {
                 Some(shared) => shared,
-                None => compare(&trace.load_shared_inputs(self)?.0),
+                None => compare(&trace.load_shared_inputs(self)?.inputs),
             };
             lock(&recording.shared).insert(blob, shared.clone());
             comparison.merge(shared);

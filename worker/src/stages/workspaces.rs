@@ -14,6 +14,7 @@ use dagmar_common::graph::{Catalog, Task};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, TrialStatus};
+use dagmar_common::limits::LOADED_BYTES_MAX;
 use dagmar_common::limits::OUTCOME_BYTES_MAX;
 use dagmar_common::map_items::ItemCatalog;
 use dagmar_common::output::OutputKind;
@@ -43,7 +44,7 @@ use super::{
     unstored_files,
 };
 use crate::error_text::{error_text, single_line};
-use crate::limits::{LOAD_TIMEOUT, LOADED_BYTES_MAX};
+use crate::limits::LOAD_TIMEOUT;
 use crate::remove_dir::remove_all;
 use crate::run_as;
 use crate::task::location::task_directory;
@@ -127,7 +128,7 @@ pub struct Workspaces {
     /// The limit of the local store, if it is a cache.
     pub(super) cache_bytes_max: AtomicU64,
     pub(super) min_free_bytes: Option<u64>,
-    pub(super) replays: super::replay::Replays,
+    pub(super) replays: Arc<super::replay::Replays>,
     pub(super) buckets: BucketReader,
     fetches: Fetches,
     /// None in a local run, which shares its memory with no other user.
@@ -193,7 +194,19 @@ impl Workspaces {
         settings: StorageSettings,
     ) -> Result<Workspaces, Error> {
         let workspaces = Workspaces::new(workspaces, workspaces, blobs, settings);
-        let load_budget = Some(LoadBudget::new(LOADED_BYTES_MAX, LOAD_TIMEOUT.as_std()));
+
+        let memos = workspaces.cache.memos.clone();
+        let replays = workspaces.replays.clone();
+        let reclaim = move || {
+            memos.clear();
+            replays.clear();
+        };
+        let load_budget = Some(LoadBudget::new(
+            LOADED_BYTES_MAX,
+            LOAD_TIMEOUT.as_std(),
+            reclaim,
+        ));
+
         let workspaces = Workspaces {
             remote: Some(remote),
             load_budget,

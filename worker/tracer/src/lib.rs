@@ -33,7 +33,7 @@ mod network;
 mod observe;
 mod paths;
 mod recorder;
-mod report;
+pub mod report;
 mod tracee;
 mod tracer;
 

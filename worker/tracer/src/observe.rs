@@ -13,6 +13,7 @@ use dagmar_storage::trace::{
     BYTECODE_DIR, Doubt, EntryName, FileHashes, FileState, Input, Listing, Observation, TracedPath,
     Write, list_directory,
 };
+use dagmar_storage::{BlobSource, Charge};
 
 use crate::report::{Access, Found, Report, Seen};
 
@@ -55,12 +56,20 @@ pub struct Observed {
     pub started_at: Option<WallTime>,
     /// The private files that the step has opened for reading, such as `$DAGMAR_PARAMETERS`.
     pub private_reads: Vec<PathBuf>,
+    /// The memory of the report from which this was made.
+    pub charge: Charge,
 }
 
 /// Hashes the files of a report. Call it with the step's rights, before anything else changes its
-/// directory. A missing or damaged report becomes [`Doubt::NotTraced`].
-pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed {
-    let report = Report::read(report).unwrap_or_else(|error| Report {
+/// directory. A missing or damaged report becomes [`Doubt::NotTraced`], and so does one for which
+/// `source` has no memory.
+pub fn observe(
+    report: &Path,
+    layout: &Layout,
+    hashes: &FileHashes,
+    source: &dyn BlobSource,
+) -> Observed {
+    let report = Report::read(report, source).unwrap_or_else(|error| Report {
         gap: Some(format!("cannot read the tracer's report: {error}")),
         ..Report::default()
     });
@@ -80,6 +89,7 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
         artifacts: report.artifacts,
         called: report.called,
         started_at: report.started_at,
+        charge: report.charge,
         ..Observed::default()
     };
     let mut accesses = BTreeMap::new();

@@ -4,7 +4,7 @@
 //! before and after the step reveals that.
 
 use std::cell::LazyCell;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::Read;
@@ -363,7 +363,7 @@ impl Paths {
         access
     }
 
-    pub fn accesses(&self) -> Vec<(TracedPath, Access)> {
+    pub fn accesses(&self) -> BTreeMap<TracedPath, Access> {
         let used = self.accesses.iter().filter(|(_, access)| access.is_used());
         let complete = |(path, access): (&OsString, &Access)| {
             let after = access.is_mutated().then(|| Found::at(path.as_ref()));

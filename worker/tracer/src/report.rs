@@ -1,7 +1,7 @@
 //! What a tracer hands to its worker. Files are identified by their metadata: the worker hashes
 //! them, because it remembers the hashes of all steps.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStringExt;
@@ -9,24 +9,20 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use bincode::{Decode, Encode};
-use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeKind};
+use dagmar_common::envelope::EnvelopeKind;
 use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
 use dagmar_storage::hash_memo::FileStamp;
-use dagmar_storage::regular_file;
+use dagmar_storage::metered::{self, MeteredRecord, RecordError};
 use dagmar_storage::trace::{EntryName, ListingFilter, TracedPath};
-
-const VERSION: u16 = 1;
-/// About a million paths. A step can forge its report, which the worker holds in memory.
-const REPORT_BYTES_MAX: u64 = 256 << 20;
+use dagmar_storage::{BlobSource, Charge, regular_file};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Report {
     /// When the process started.
     pub started_at: Option<WallTime>,
     /// With absolute paths.
-    pub accesses: Vec<(TracedPath, Access)>,
+    pub accesses: BTreeMap<TracedPath, Access>,
     pub connections: BTreeSet<String>,
     /// The Unix sockets of other programs to which the step has connected.
     pub sockets: BTreeSet<TracedPath>,
@@ -36,6 +32,7 @@ pub struct Report {
     pub called: BTreeSet<String>,
     /// Why some calls were not observed.
     pub gap: Option<String>,
+    pub charge: Charge,
 }
 
 /// Everything that a step did with one path.
@@ -81,20 +78,25 @@ pub enum Found {
     Unreadable,
 }
 
+impl MeteredRecord for Report {
+    const KIND: EnvelopeKind = EnvelopeKind::TracerReport;
+    const VERSION: u16 = 1;
+    const FILE_BYTES_MAX: u64 = 256 << 20;
+    const FIELD_BYTES: usize = 48;
+
+    fn set_charge(&mut self, charge: Charge) {
+        self.charge = charge;
+    }
+}
+
 impl Report {
     pub fn write(&self, path: &Path) -> io::Result<()> {
-        let mut body = Vec::new();
-        encoding::encode_into(self, &mut body);
-        fs::write(
-            path,
-            envelope::seal(EnvelopeKind::TracerReport, VERSION, &body),
-        )
+        fs::write(path, metered::seal(self))
     }
 
-    pub fn read(path: &Path) -> io::Result<Report> {
-        let bytes = regular_file::read(regular_file::open(path)?, REPORT_BYTES_MAX)?;
-        let opened = envelope::open(EnvelopeKind::TracerReport, VERSION, &bytes);
-        encoding::decode(opened.map_err(io::Error::other)?.1).map_err(io::Error::other)
+    /// A step can forge its report, so it counts against the memory that `source` allows.
+    pub fn read(path: &Path, source: &dyn BlobSource) -> Result<Report, RecordError> {
+        metered::read(regular_file::open(path)?, source)
     }
 }
 
@@ -211,11 +213,15 @@ mod tests {
             artifacts: ["*.csv".to_owned()].into(),
             called: ["train".to_owned()].into(),
             gap: Some("no permission".to_owned()),
+            charge: Charge::default(),
         };
         let file = tempfile::NamedTempFile::new().unwrap();
         report.write(file.path()).unwrap();
         let golden = dagmar_golden::frozen("tracer-report-v1.bin", &fs::read(&file).unwrap());
         fs::write(&file, golden).unwrap();
-        assert_eq!(Report::read(file.path()).unwrap(), report);
+        assert_eq!(
+            Report::read(file.path(), &dagmar_storage::NoBlobs).unwrap(),
+            report
+        );
     }
 }

@@ -570,6 +570,7 @@ impl Project {
             &self.layout.project.with_file_name(report),
             &self.layout,
             &FileHashes::default(),
+            &dagmar_storage::NoBlobs,
         )
     }
 }

@@ -17,9 +17,8 @@ use std::fmt;
 use bincode::{Decode, Encode};
 pub use code::{TracedCode, stored_source};
 pub use compare::{Change, Comparison, FileView};
-use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeKind};
-use dagmar_common::error::{Code, Error};
+use dagmar_common::envelope::EnvelopeKind;
+use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::{OutputSource, OutputValue};
 use dagmar_common::output::OutputKind;
@@ -30,14 +29,9 @@ pub use live_files::{FileHashes, LiveFiles, list_directory};
 pub use path::{EntryName, TracedPath};
 pub use restore::{Conflict, Restoration};
 
-use crate::load_budget::Load;
+use crate::metered::{self, MeteredRecord};
 use crate::tree::Tree;
-use crate::{BlobSource, regular_file};
-
-const VERSION: u16 = 1;
-const TRACE_BYTES_MAX: u64 = 512 << 20;
-/// A trace is in memory as it was read, and decoded to about twice that size.
-const TRACE_COPIES: usize = 3;
+use crate::{BlobSource, Charge};
 
 /// Python's bytecode stands for its source, so this directory is neither an input nor an output.
 pub const BYTECODE_DIR: &str = "__pycache__";
@@ -63,11 +57,16 @@ pub struct Trace {
     pub doubts: Vec<Doubt>,
     /// Present if the attempt has succeeded.
     pub result: Option<TracedResult>,
+    pub charge: Charge,
 }
 
-/// Sorted by path. The items of a map store their common inputs once, such as a library's files.
+/// The items of a map store their common inputs once, such as a library's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct SharedInputs(pub Vec<Input>);
+pub struct SharedInputs {
+    /// Sorted by path.
+    pub inputs: Vec<Input>,
+    pub charge: Charge,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Input {
@@ -166,13 +165,24 @@ pub struct TracedResult {
     pub log: Option<Digest>,
 }
 
+impl MeteredRecord for Trace {
+    const KIND: EnvelopeKind = EnvelopeKind::Trace;
+    const VERSION: u16 = 1;
+    const FILE_BYTES_MAX: u64 = 512 << 20;
+    const FIELD_BYTES: usize = 36;
+
+    fn set_charge(&mut self, charge: Charge) {
+        self.charge = charge;
+    }
+}
+
 impl Trace {
     pub fn load(source: &dyn BlobSource, blob: Digest) -> Result<Trace, Error> {
-        load(source, EnvelopeKind::Trace, blob)
+        metered::load(source, blob)
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        seal(EnvelopeKind::Trace, self)
+        metered::seal(self)
     }
 
     /// The output with which an attempt names its trace.
@@ -221,13 +231,31 @@ impl Trace {
     }
 }
 
+impl MeteredRecord for SharedInputs {
+    const KIND: EnvelopeKind = EnvelopeKind::SharedInputs;
+    const VERSION: u16 = 1;
+    const FILE_BYTES_MAX: u64 = Trace::FILE_BYTES_MAX;
+    const FIELD_BYTES: usize = Trace::FIELD_BYTES;
+
+    fn set_charge(&mut self, charge: Charge) {
+        self.charge = charge;
+    }
+}
+
 impl SharedInputs {
+    pub fn new(inputs: Vec<Input>) -> SharedInputs {
+        SharedInputs {
+            inputs,
+            charge: Charge::default(),
+        }
+    }
+
     pub fn load(source: &dyn BlobSource, blob: Digest) -> Result<SharedInputs, Error> {
-        load(source, EnvelopeKind::SharedInputs, blob)
+        metered::load(source, blob)
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        seal(EnvelopeKind::SharedInputs, self)
+        metered::seal(self)
     }
 }
 
@@ -280,33 +308,4 @@ impl fmt::Display for Doubt {
             Doubt::NotTraced(reason) => write!(f, "the step could not be traced: {reason}"),
         }
     }
-}
-
-pub(crate) fn seal(kind: EnvelopeKind, value: &impl Encode) -> Vec<u8> {
-    let mut body = Vec::new();
-    encoding::encode_into(value, &mut body);
-    envelope::seal(kind, VERSION, &body)
-}
-
-pub(crate) fn load<T>(source: &dyn BlobSource, kind: EnvelopeKind, blob: Digest) -> Result<T, Error>
-where
-    T: for<'a> bincode::BorrowDecode<'a, ()>,
-{
-    let invalid = |reason: &dyn fmt::Display| {
-        Error::new(
-            Code::BadProject,
-            format!("blob {blob} is not a valid trace"),
-        )
-        .with_detail(reason.to_string())
-    };
-
-    let file = source.open_for_loading(blob)?;
-    let _charge = Load::for_file(source.load_budget(), &file, TRACE_COPIES)?;
-    let bytes = regular_file::read(file, TRACE_BYTES_MAX);
-    let bytes = bytes.map_err(|error| match error.kind() {
-        std::io::ErrorKind::FileTooLarge => invalid(&error),
-        _ => Error::storage("read", blob.to_string().as_ref(), &error),
-    })?;
-    let (_, body) = envelope::open(kind, VERSION, &bytes).map_err(|error| invalid(&error))?;
-    encoding::decode(body).map_err(|error| invalid(&error))
 }

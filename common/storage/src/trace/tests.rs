@@ -3,6 +3,8 @@ use std::fs;
 use dagmar_common::data::{FileContent, FileLocation};
 use tempfile::TempDir;
 
+use dagmar_common::encoding;
+
 use super::*;
 use crate::BlobStore;
 use crate::tree::Entry;

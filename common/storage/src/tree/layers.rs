@@ -10,7 +10,7 @@ use dagmar_common::error::Error;
 use dagmar_common::limits::TREE_ENTRIES_MAX;
 
 use super::format::EntryReader;
-use super::{Entry, EntryKind, too_large};
+use super::{Entry, EntryKind, too_large_together};
 use crate::BlobSource;
 
 /// Trees that overlap are read side by side, each with one leaf in memory.
@@ -189,7 +189,7 @@ impl Overlay {
         };
         self.loaded += reader.loaded;
         if self.loaded > LOADED_ENTRIES_MAX {
-            return Err(too_large());
+            return Err(too_large_together());
         }
 
         let entry = Entry {

@@ -317,7 +317,7 @@ impl<'a> Search<'a> {
 
         let reads = Reads::new(
             shared
-                .0
+                .inputs
                 .into_iter()
                 .chain(std::mem::take(&mut trace.inputs)),
         );

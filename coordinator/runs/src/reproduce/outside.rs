@@ -99,7 +99,7 @@ impl<'a> OutsideFiles<'a> {
                 if visited.insert(trace.shared_inputs) {
                     shared = if_available(trace.load_shared_inputs(backend))?
                         .unwrap_or_default()
-                        .0;
+                        .inputs;
                 }
                 for input in trace.inputs.iter().chain(&shared) {
                     if !written.contains(&input.path) {

@@ -182,7 +182,7 @@ impl<'a> TraceCheck<'a> {
             let shared = match self.shared.entry(blob) {
                 Occupied(known) => known.into_mut(),
                 Vacant(new) => {
-                    new.insert(check.compare_all(&trace.load_shared_inputs(self.blobs)?.0))
+                    new.insert(check.compare_all(&trace.load_shared_inputs(self.blobs)?.inputs))
                 }
             };
             comparison.merge(shared.clone());

@@ -451,7 +451,7 @@ impl Trial<'_> {
             shared = verdict.0;
         }
 
-        let added = self.added_matches(view, &[&trace.inputs, &shared.0], &trace.writes);
+        let added = self.added_matches(view, &[&trace.inputs, &shared.inputs], &trace.writes);
         comparison.merge(Comparison {
             changes: added.take(REASONS_MAX).collect(),
             unknown: None,
@@ -480,28 +480,28 @@ impl Trial<'_> {
     ) -> Result<(Arc<SharedInputs>, Comparison), Error> {
         let mut verdicts = lock(&self.step.verdicts);
         let now = self.workspaces.cache.memos.now();
-        let inputs = match verdicts.get(&blob) {
+        let shared = match verdicts.get(&blob) {
             Some(known) if known.get(now).is_some() => return Ok(known.value.clone()),
             Some(known) => known.value.0.clone(),
             None => {
-                let inputs = SharedInputs::load(self.workspaces, blob)?;
-                let paths = inputs.0.iter().map(|input| &input.path);
+                let shared = SharedInputs::load(self.workspaces, blob)?;
+                let paths = shared.inputs.iter().map(|input| &input.path);
                 lock(&self.run.shared_paths)
                     .extend(paths.filter(|path| path.is_in_project()).cloned());
-                Arc::new(inputs)
+                Arc::new(shared)
             }
         };
 
-        let comparison = Comparison::of(&inputs.0, view, Some(&self.salt));
+        let comparison = Comparison::of(&shared.inputs, view, Some(&self.salt));
         if verdicts.len() >= VERDICTS_MAX {
             verdicts.clear();
         }
 
         // Another workspace has other files.
-        if self.is_in_place() || !inputs.0.iter().any(|input| input.path.is_in_project()) {
-            verdicts.insert(blob, Fresh::new((inputs.clone(), comparison.clone()), now));
+        if self.is_in_place() || !shared.inputs.iter().any(|input| input.path.is_in_project()) {
+            verdicts.insert(blob, Fresh::new((shared.clone(), comparison.clone()), now));
         }
-        Ok((inputs, comparison))
+        Ok((shared, comparison))
     }
 
     /// A result must not reveal data that this worker may not read.

@@ -92,6 +92,11 @@ impl Memos {
         self.host_changes.fetch_add(1, Ordering::SeqCst);
     }
 
+    /// Frees the memory of all that no trial is using.
+    pub fn clear(&self) {
+        lock(&self.runs).clear();
+    }
+
     pub(super) fn now(&self) -> Moment {
         Moment {
             time: Instant::now(),

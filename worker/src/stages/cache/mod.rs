@@ -57,7 +57,7 @@ pub struct ExecutorLink {
 #[derive(Default)]
 pub struct CacheState {
     pub(super) executor: OnceLock<ExecutorLink>,
-    pub(super) memos: Memos,
+    pub(super) memos: Arc<Memos>,
     salt: OnceLock<Salt>,
     /// The salted hashes of the inherited variables that can be part of a key.
     variables: OnceLock<BTreeMap<String, Digest>>,

@@ -185,7 +185,7 @@ impl Trial<'_> {
             };
             let report = report_path(&ended.output);
             let hashes = workspaces.file_hashes();
-            run_as::impersonate(|| dagmar_tracer::observe(&report, &layout, hashes))
+            run_as::impersonate(|| dagmar_tracer::observe(&report, &layout, hashes, workspaces))
         };
 
         let requested = outcome.outputs.iter();
@@ -255,8 +255,8 @@ impl Recorder<'_> {
         let is_cacheable = has_succeeded && trial.start.task.cache.is_some() && refusal.is_none();
 
         let mut writer = OutputWriter::new(workspaces.store()?);
-        let shared = self.split_shared(&mut trace.inputs, &last_shared);
-        if !shared.0.is_empty() {
+        let shared = self.split_shared(&mut trace, &last_shared);
+        if !shared.inputs.is_empty() {
             trace.shared_inputs = Some(put_bytes(&mut writer, shared.to_bytes())?);
         }
         let stored = self.store_writes(&mut writer, &mut trace, outcome, is_cacheable);
@@ -308,6 +308,7 @@ impl Recorder<'_> {
             writes: observed.writes,
             connections: observed.connections,
             doubts: observed.doubts,
+            charge: observed.charge,
             ..Trace::default()
         };
         self.protect_secrets(&mut trace, secret_files, last_shared);
@@ -470,7 +471,7 @@ impl Recorder<'_> {
         for input in trace
             .inputs
             .iter_mut()
-            .filter(|input| checked.0.binary_search(input).is_err())
+            .filter(|input| checked.inputs.binary_search(input).is_err())
         {
             if let Observation::State(state) = &mut input.observed {
                 files.protect(&input.path, state, false);
@@ -579,7 +580,7 @@ impl Recorder<'_> {
     }
 
     /// Takes out the inputs that other attempts of the step probably have, too.
-    fn split_shared(&self, inputs: &mut Vec<Input>, last: &SharedInputs) -> Arc<SharedInputs> {
+    fn split_shared(&self, trace: &mut Trace, last: &SharedInputs) -> Arc<SharedInputs> {
         let is_in_place = self.trial.is_in_place();
         let project = self.trial.project;
         let mut installations = Installations::new(project);
@@ -590,10 +591,13 @@ impl Recorder<'_> {
                 || is_in_place && (is_absent || installations.contains(&input.path))
         };
 
-        let shareable = inputs.extract_if(.., is_shareable).collect();
-        let (shared, own) = share(shareable, last);
-        inputs.extend(own);
-        inputs.sort_unstable();
+        let shareable = trace.inputs.extract_if(.., is_shareable).collect();
+        let (mut shared, own) = share(shareable, last);
+        trace.inputs.extend(own);
+        trace.inputs.sort_unstable();
+
+        // The step's memo keeps them longer than the trace.
+        shared.charge = trace.charge.clone();
         Arc::new(shared)
     }
 }
@@ -601,12 +605,12 @@ impl Recorder<'_> {
 /// Divides sorted inputs into shared ones and the rest. The shared set shrinks to what attempts
 /// have in common, and starts anew when that is too little.
 pub(super) fn share(inputs: Vec<Input>, last: &SharedInputs) -> (SharedInputs, Vec<Input>) {
-    let is_common = |input: &Input| last.0.binary_search(input).is_ok();
+    let is_common = |input: &Input| last.inputs.binary_search(input).is_ok();
     if inputs.iter().filter(|input| is_common(input)).count() * 4 < inputs.len() * 3 {
-        return (SharedInputs(inputs), Vec::new());
+        return (SharedInputs::new(inputs), Vec::new());
     }
     let (common, own) = inputs.into_iter().partition(is_common);
-    (SharedInputs(common), own)
+    (SharedInputs::new(common), own)
 }
 
 fn put_bytes(writer: &mut OutputWriter<'_>, bytes: Vec<u8>) -> Result<Digest, Error> {

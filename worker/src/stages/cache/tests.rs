@@ -289,15 +289,15 @@ fn shared_inputs_shrink_to_what_attempts_have_in_common() {
         names.chars().map(input).collect()
     };
 
-    let last = SharedInputs(inputs("abcx"));
+    let last = SharedInputs::new(inputs("abcx"));
     assert_eq!(
         share(inputs("abcy"), &last),
-        (SharedInputs(inputs("abc")), inputs("y"))
+        (SharedInputs::new(inputs("abc")), inputs("y"))
     );
     assert_eq!(share(inputs("abcxy"), &last), (last.clone(), inputs("y")));
     assert_eq!(
         share(inputs("ayz"), &last),
-        (SharedInputs(inputs("ayz")), Vec::new())
+        (SharedInputs::new(inputs("ayz")), Vec::new())
     );
 }
 

@@ -439,7 +439,7 @@ impl<'a> Reader<'a> {
     pub fn shared_inputs(&mut self, blob: Digest) -> Result<Rc<[Layer]>, Error> {
         self.cached(blob, |source| {
             Ok(SharedInputs::load(source, blob)?
-                .0
+                .inputs
                 .iter()
                 .filter_map(read_file)
                 .collect())

@@ -149,7 +149,7 @@ impl<'a> InputAudit<'a> {
             let has_new_failure = step.node.status == NodeStatus::Failed
                 && original.is_some_and(|original| original.node.status == NodeStatus::Succeeded);
             let mut findings = BTreeMap::<_, BTreeSet<_>>::new();
-            for input in trace.inputs.iter().chain(&shared.0) {
+            for input in trace.inputs.iter().chain(&shared.inputs) {
                 if let Some(finding) = self.examine(input, &baseline) {
                     findings
                         .entry(finding)
@@ -401,7 +401,7 @@ impl Baseline<'_> {
         path: &TracedPath,
     ) -> impl Iterator<Item = &'s Observation> + use<'s> {
         let own = self.trace.map_or(&[][..], |trace| &trace.inputs);
-        observations(own, path).chain(observations(&self.shared.0, path))
+        observations(own, path).chain(observations(&self.shared.inputs, path))
     }
 
     /// Whether the original made the same observation; None if it made none of this kind.
