@@ -129,15 +129,18 @@ impl StepFailures {
 }
 
 fn error_of(step: &NodeRecord) -> String {
-    let attempt = step.attempts.last();
-    match (attempt.map_or("", AttemptRecord::error_line), attempt) {
-        ("", Some(attempt)) if step.reason.is_empty() => display::attempt_cause(attempt),
-        ("", _) => truncated(&step.reason),
-        (line, _) => truncated(line),
+    let Some(attempt) = step.attempts.last() else {
+        return truncated(&step.reason);
+    };
+    match attempt.error_line() {
+        "" if step.reason.is_empty() => display::attempt_cause(attempt),
+        "" => truncated(&step.reason),
+        line => truncated(line),
     }
 }
 
-/// The scheduled time that a run answers for. A retry, a copy and a backfill come after it.
+/// The scheduled time of a run. None for a retry, a copy and a backfill, which start after that
+/// time by design.
 pub fn own_scheduled_time(context: &RunContext, generation: u32) -> Option<WallTime> {
     let is_repeated = generation > 0
         || context.original_run_id.is_some()

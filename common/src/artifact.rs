@@ -48,7 +48,7 @@ pub enum Artifact {
 /// The files that a directory or a pattern has matched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArtifactTree {
-    /// The directory to which the paths in the tree are relative. Empty for that of the step.
+    /// The directory to which the paths in the tree are relative. Empty for the step's directory.
     pub base: Arc<str>,
     pub tree: TreeRef,
     /// False after `store_copy: false`: the tree lists only the hashes of its files.
@@ -160,13 +160,11 @@ impl ArtifactFile {
     /// The file as an output. In a map the last item that wrote a name wins.
     pub fn to_output(&self) -> OutputValue {
         let mut text = format!("{} {}", self.blob, self.size);
-        let flags = [
-            (self.is_executable, EXECUTABLE_FLAG),
-            (!self.is_stored, NOT_STORED_FLAG),
-        ];
-        for (_, flag) in flags.into_iter().filter(|(is_set, _)| *is_set) {
-            text.push(' ');
-            text.push_str(flag);
+        if self.is_executable {
+            text.extend([" ", EXECUTABLE_FLAG]);
+        }
+        if !self.is_stored {
+            text.extend([" ", NOT_STORED_FLAG]);
         }
 
         let key = OutputKind::File.key(&self.path);
@@ -324,17 +322,18 @@ impl Artifact {
 /// All outputs of a composite get one rank. Trees with different keys can contain the same path, so
 /// their order must survive that. Values of other kinds are returned unchanged.
 pub fn nest(name: &str, value: &Value, position: &[u32]) -> Value {
-    let Some(text) = OutputKind::File
-        .matches(name)
-        .then(|| value.as_text())
-        .flatten()
-    else {
+    if !OutputKind::File.matches(name) {
+        return value.clone();
+    }
+    let Some(text) = value.as_text() else {
         return value.clone();
     };
 
     let mut numbers: Vec<String> = position.iter().map(u32::to_string).collect();
     let (artifact, inner) = text.split_once(POSITION_PREFIX).unwrap_or((&text, ""));
-    numbers.extend((!inner.is_empty()).then(|| inner.to_owned()));
+    if !inner.is_empty() {
+        numbers.push(inner.to_owned());
+    }
     Value::text(&format!(
         "{} {POSITION_PREFIX}{}",
         artifact.trim_end(),
@@ -401,10 +400,9 @@ impl PathPattern {
     pub fn validate(text: &str) -> Result<(), PathPatternError> {
         let text = normalize(text)?;
         if text.contains(WILDCARDS) {
-            parse_glob(&text).map(|_| ())
-        } else {
-            Ok(())
+            parse_glob(&text)?;
         }
+        Ok(())
     }
 
     pub fn new(text: &str) -> Result<PathPattern, PathPatternError> {

@@ -66,12 +66,11 @@ impl CacheStatus {
             ),
             CacheStatus::Miss { .. } => {
                 let (cause, details) = self.explain_miss();
-                (
-                    cause.map_or("cache miss".to_owned(), |cause| {
-                        format!("cache miss: {cause}")
-                    }),
-                    details,
-                )
+                let summary = match cause {
+                    Some(cause) => format!("cache miss: {cause}"),
+                    None => "cache miss".to_owned(),
+                };
+                (summary, details)
             }
         }
     }
@@ -89,15 +88,17 @@ impl CacheStatus {
 
         let cause = match since {
             Some(since) => Some(format!("cannot reuse the result of {since}")),
-            None => reasons
-                .is_empty()
-                .then(|| "no earlier run has a result for this step".to_owned()),
+            None if reasons.is_empty() => {
+                Some("no earlier run has a result for this step".to_owned())
+            }
+            None => None,
         };
 
-        let not_stored = not_stored
-            .iter()
-            .map(|reason| format!("not stored: {reason}"));
-        (cause, reasons.iter().cloned().chain(not_stored).collect())
+        let mut details = reasons.clone();
+        if let Some(reason) = not_stored {
+            details.push(format!("not stored: {reason}"));
+        }
+        (cause, details)
     }
 
     /// Why a step with `cache` has no status.

@@ -177,8 +177,10 @@ impl DataRef {
 
     /// The reference, if the whole value is one.
     pub fn from_value(value: &Value) -> Option<DataRef> {
-        let is_candidate = value.raw_json().starts_with(REFERENCE_PREFIX);
-        is_candidate.then(|| DataRef::from_json(&json_scan::parse_reference(value.raw_json())?))?
+        if !value.raw_json().starts_with(REFERENCE_PREFIX) {
+            return None;
+        }
+        DataRef::from_json(&json_scan::parse_reference(value.raw_json())?)
     }
 
     /// Validates a reference, which may come from anybody who can submit a run.
@@ -253,8 +255,10 @@ fn location_of(file: &Json) -> Option<FileLocation> {
 
 /// A string, or a list of bytes for a name that is not UTF-8.
 fn name_to_json(name: &Path) -> Json {
-    name.to_str()
-        .map_or_else(|| json!(name.as_os_str().as_bytes()), |name| json!(name))
+    match name.to_str() {
+        Some(text) => json!(text),
+        None => json!(name.as_os_str().as_bytes()),
+    }
 }
 
 fn name_from_json(json: &Json) -> Option<PathBuf> {

@@ -151,19 +151,12 @@ pub fn open_first(
         });
     }
 
-    let read_u32 = |offset: usize| {
-        u32::from_le_bytes([
-            bytes[offset],
-            bytes[offset + 1],
-            bytes[offset + 2],
-            bytes[offset + 3],
-        ])
-    };
+    let found_kind = u16::from_le_bytes([bytes[4], bytes[5]]);
+    let version = u16::from_le_bytes([bytes[6], bytes[7]]);
+    let body_len = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
+    let expected = u32::from_le_bytes([bytes[12], bytes[13], bytes[14], bytes[15]]);
 
-    let found_kind = read_u32(4) as u16;
-    let version = (read_u32(4) >> 16) as u16;
-    let expected_len = HEADER_BYTES.saturating_add(read_u32(8) as usize);
-    let expected = read_u32(12);
+    let expected_len = HEADER_BYTES.saturating_add(body_len as usize);
     let Some(body) = bytes.get(HEADER_BYTES..expected_len) else {
         return Err(match checksum_at_other_length(bytes, expected) {
             Some(found) => EnvelopeError::Corrupt { expected, found },

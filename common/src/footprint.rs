@@ -53,7 +53,7 @@ fn next_delimited_field<'a>(encoded: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 fn read_varint(encoded: &mut &[u8]) -> Option<usize> {
-    // The error of the decoder would allocate, at the end of every message.
+    // Checked first, because prost would allocate an error at the end of every message.
     if encoded.is_empty() {
         return None;
     }

@@ -46,9 +46,10 @@ impl HostEnvironment {
 
     /// The blob of the environment, if this output names one.
     pub fn named_by(key: &str, value: &Value) -> Option<Digest> {
-        OutputKind::Environment
-            .matches(key)
-            .then(|| Digest::from_hex(&value.unquoted()))?
+        if !OutputKind::Environment.matches(key) {
+            return None;
+        }
+        Digest::from_hex(&value.unquoted())
     }
 
     /// The blob of the environment among the outputs of a step.
@@ -81,8 +82,10 @@ impl HostEnvironment {
         let python = match &json["python"] {
             Json::Null => None,
             python => {
-                let packages = python["packages"].as_object()?.iter();
-                let packages = packages.map(|(name, version)| Some((name.clone(), text(version)?)));
+                let packages = python["packages"]
+                    .as_object()?
+                    .iter()
+                    .map(|(name, version)| Some((name.clone(), text(version)?)));
                 Some(PythonInstallation {
                     version: text(&python["version"])?,
                     packages: packages.collect::<Option<_>>()?,

@@ -134,7 +134,11 @@ impl Incarnation {
     /// Whether `current` supersedes this one: it has a higher number, or the same with another
     /// nonce.
     pub fn is_superseded_by(self, current: Incarnation) -> bool {
-        self.number < current.number || self.number == current.number && self.nonce != current.nonce
+        if self.number == current.number {
+            self.nonce != current.nonce
+        } else {
+            self.number < current.number
+        }
     }
 
     /// Whether this worker knows every trial that it started in an earlier incarnation.

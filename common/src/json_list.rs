@@ -7,21 +7,29 @@ pub fn count(list: &str) -> Option<u32> {
 
 /// The texts of the items; none if the text is not a list.
 pub fn items(list: &str) -> impl Iterator<Item = &str> {
-    spans(list).map(|(_, start, end)| &list[start as usize..end as usize])
+    spans(list).map(|item| &list[item.range])
 }
 
 /// The cursor of each item.
 pub fn cursors(list: &str) -> impl Iterator<Item = u32> {
-    spans(list).map(|(cursor, ..)| cursor)
+    spans(list).map(|item| item.cursor)
 }
 
-fn spans(list: &str) -> impl Iterator<Item = (u32, u32, u32)> {
+struct ItemSpan {
+    cursor: u32,
+    range: std::ops::Range<usize>,
+}
+
+fn spans(list: &str) -> impl Iterator<Item = ItemSpan> {
     let mut cursor = first_cursor(list);
     std::iter::from_fn(move || {
         let current = cursor?;
         let (start, end, next_cursor) = next(list, current)?;
         cursor = Some(next_cursor);
-        Some((current, start, end))
+        Some(ItemSpan {
+            cursor: current,
+            range: start as usize..end as usize,
+        })
     })
 }
 

@@ -27,8 +27,8 @@ pub fn reference(digest: Digest, bytes: usize) -> Value {
 
 /// The digest if the whole value is a reference.
 pub fn as_reference(value: &Value) -> Option<Digest> {
-    let (start, end, digest) = find_reference(value.raw_json())?;
-    (start == 0 && end == value.raw_json().len()).then_some(digest)
+    let found = find_reference(value.raw_json())?;
+    (found.start == 0 && found.end == value.raw_json().len()).then_some(found.digest)
 }
 
 /// The digests of all references in a value, such as the list of a map's results.
@@ -63,7 +63,7 @@ pub fn parts(value: &Value) -> impl Iterator<Item = Part<'_>> {
         if rest.is_empty() {
             return None;
         }
-        let Some((start, end, digest)) = find_reference(rest) else {
+        let Some(FoundReference { start, end, digest }) = find_reference(rest) else {
             return Some(Part::Inline(std::mem::take(&mut rest)));
         };
 
@@ -138,8 +138,14 @@ impl ValueBudget {
     }
 }
 
-/// Start, end and digest of the next reference.
-fn find_reference(json: &str) -> Option<(usize, usize, Digest)> {
+/// A reference, and its byte range in a JSON text.
+struct FoundReference {
+    start: usize,
+    end: usize,
+    digest: Digest,
+}
+
+fn find_reference(json: &str) -> Option<FoundReference> {
     let mut from = 0;
     loop {
         let start = from + json[from..].find(REFERENCE_PREFIX)?;
@@ -149,7 +155,7 @@ fn find_reference(json: &str) -> Option<(usize, usize, Digest)> {
             .and_then(Digest::from_hex)
         {
             let end = hash + json[hash..].find('}')? + 1;
-            return Some((start, end, digest));
+            return Some(FoundReference { start, end, digest });
         }
         // A user's object that only resembles a reference.
         from = hash;

@@ -30,9 +30,11 @@ pub fn bind(
         let [name, start, end] = calendar.partitioning().parameter_names();
         let number = select(&calendar, values.get(&*name), time)?;
         context.partition = calendar.partition(number);
-        let start_of = |number| calendar.start_text(number).unwrap_or_default();
+        let start_text = calendar.start_text(number).unwrap_or_default();
+        let end_text = calendar.start_text(number.next()).unwrap_or_default();
         bound.push((name, calendar.key(number)));
-        bound.extend([(start, start_of(number)), (end, start_of(number.next()))]);
+        bound.push((start, start_text));
+        bound.push((end, end_text));
     }
 
     let name = SCHEDULED_TIME_PARAMETER;
@@ -40,11 +42,12 @@ pub fn bind(
         .parameters
         .iter()
         .any(|parameter| parameter.name == name);
-    let is_open = context.scheduled_time.is_some() || !values.contains_key(name);
-    if is_declared && is_open && graph.settings.binds(name) {
-        let time = context
-            .scheduled_time
-            .map_or_else(|| last_due(graph, context, now), Ok)?;
+    let may_set = context.scheduled_time.is_some() || !values.contains_key(name);
+    if is_declared && may_set && graph.settings.binds(name) {
+        let time = match context.scheduled_time {
+            Some(time) => time,
+            None => last_due(graph, context, now)?,
+        };
         bound.push((name.to_owned(), time.rfc3339_seconds()));
     }
 
@@ -75,32 +78,24 @@ fn last_due(graph: &Graph, context: &RunContext, now: WallTime) -> Result<WallTi
 
 impl RunRecord {
     /// The parameters that this run of a deployed pipeline has on top of those of its version: its
-    /// arguments, its object and the key of its partition. `graph` has the name of the last.
+    /// arguments, its object and the key of its partition. `graph` names the partition.
     pub fn own_parameters(&self, graph: &Graph) -> Vec<(Arc<str>, Value)> {
-        let is_own = |name: &str| {
-            self.context.deployment.as_ref().is_some_and(|deployment| {
-                deployment.arguments.contains_key(name)
-                    || (name == OBJECT_PARAMETER && deployment.object.is_some())
-            })
-        };
-
-        let given = self
-            .initial_parameters
-            .iter()
-            .filter(|(name, _)| is_own(name))
-            .cloned();
-        let partition = graph
-            .settings
-            .partition
-            .as_ref()
-            .zip(self.context.partition.as_ref());
-        let key = partition.map(|(partitioning, partition)| {
-            (
-                partitioning.name.as_str().into(),
-                Value::text(&partition.key),
-            )
-        });
-        given.chain(key).collect()
+        let mut own = Vec::new();
+        if let Some(deployment) = &self.context.deployment {
+            for (name, value) in &self.initial_parameters {
+                let is_object = &**name == OBJECT_PARAMETER && deployment.object.is_some();
+                if is_object || deployment.arguments.contains_key(&**name) {
+                    own.push((name.clone(), value.clone()));
+                }
+            }
+        }
+        if let Some(partitioning) = &graph.settings.partition
+            && let Some(partition) = &self.context.partition
+        {
+            let key = Value::text(&partition.key);
+            own.push((partitioning.name.as_str().into(), key));
+        }
+        own
     }
 }
 

@@ -92,7 +92,7 @@ impl ItemsRequest {
     /// The parameter's value, if there is nothing to compute. It may turn out not to be a list.
     pub fn inline_list(&self) -> Option<&Value> {
         let value = &self.values[self.items.plain_source()?];
-        // Directories and large values are objects.
+        // A JSON object may refer to a directory or a large value, which must be read first.
         (!value.raw_json().starts_with('{')).then_some(value)
     }
 
@@ -110,7 +110,8 @@ impl ItemsRequest {
             ItemSource::Matrix(dimensions) => {
                 for dimension in dimensions {
                     add(&dimension.key);
-                    add(self.collection(dimension).1.raw_json());
+                    let (_, values) = self.collection(dimension);
+                    add(values.raw_json());
                 }
             }
         }
@@ -149,8 +150,8 @@ impl ItemsRequest {
         catalog: &dyn ItemCatalog,
     ) -> Result<String, ItemsError> {
         if let Some(DataRef::Dir { tree, .. }) = DataRef::from_value(value) {
-            let pattern = PathPattern::new(self.items.glob.as_deref().unwrap_or("**"));
-            let pattern = pattern.map_err(ItemsError::InvalidGlob)?;
+            let pattern = PathPattern::new(self.items.glob.as_deref().unwrap_or("**"))
+                .map_err(ItemsError::InvalidGlob)?;
             let mut files = ListWriter::default();
             catalog.for_each_file(&tree, &pattern, &mut |path, content| {
                 let file = DataRef::File {
@@ -205,13 +206,11 @@ impl ItemsRequest {
             return Err(ItemsError::TooManyCombinations);
         }
 
-        let columns = dimensions.iter().zip(&lists).map(|(dimension, list)| {
-            (
-                Value::text(&dimension.key),
-                json_list::items(list).collect::<Vec<_>>(),
-            )
-        });
-        let columns: Vec<_> = columns.collect();
+        let mut columns = Vec::new();
+        for (dimension, list) in dimensions.iter().zip(&lists) {
+            let values: Vec<&str> = json_list::items(list).collect();
+            columns.push((Value::text(&dimension.key), values));
+        }
         let mut object = String::new();
         for number in 0..combinations as usize {
             let mut stride = combinations as usize;
@@ -234,10 +233,9 @@ fn batches(list: &str, size: u32) -> Result<String, ItemsError> {
     let mut batches = ListWriter::default();
     while items.peek().is_some() {
         let mut batch = ListWriter::default();
-        items
-            .by_ref()
-            .take(size as usize)
-            .try_for_each(|item| batch.push(item))?;
+        for item in items.by_ref().take(size as usize) {
+            batch.push(item)?;
+        }
         let batch = batch.finish();
         if batch.len() > MAP_BATCH_BYTES_MAX {
             return Err(ItemsError::BatchTooLong);

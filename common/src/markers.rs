@@ -12,9 +12,9 @@ use crate::graph::ParameterKind;
 use crate::json_scan::{self, Replacer};
 use crate::value::Value;
 
-/// Inside a string their quotes would be escaped, so they cannot occur there.
+/// How markers start. These cannot match inside a JSON string, where quotes are escaped.
 const PREFIXES: [&str; 2] = ["{\"dagmar_path\": \"", "{\"dagmar_pickle\": \""];
-/// What both of them start with.
+/// What both prefixes start with.
 const COMMON_PREFIX: &str = "{\"dagmar_p";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,10 @@ impl Marker {
         let is_candidate = PREFIXES
             .iter()
             .any(|prefix| value.raw_json().starts_with(prefix));
-        is_candidate.then(|| Marker::from_json(&json_scan::parse_reference(value.raw_json())?))?
+        if !is_candidate {
+            return None;
+        }
+        Marker::from_json(&json_scan::parse_reference(value.raw_json())?)
     }
 
     fn from_json(json: &Json) -> Option<Marker> {
@@ -67,7 +70,7 @@ pub fn has_markers(value: &Value) -> bool {
 
 /// The markers in a value, in the order in which [`replace_markers`] visits them.
 pub fn markers_in(value: &Value) -> Vec<Marker> {
-    find_markers(value).map(|(_, marker, _)| marker).collect()
+    find_markers(value).map(|found| found.marker).collect()
 }
 
 /// Replaces each marker by the reference that `store` returns for it and its JSON.
@@ -76,13 +79,27 @@ pub fn replace_markers<E>(
     mut store: impl FnMut(Marker, &Json) -> Result<DataRef, E>,
 ) -> Result<Value, E> {
     let mut replacer = Replacer::new(value);
-    for (range, marker, json) in find_markers(value) {
-        replacer.replace(range, &store(marker, &json)?.to_value());
+    for found in find_markers(value) {
+        let reference = store(found.marker, &found.json)?;
+        replacer.replace(found.range, &reference.to_value());
     }
     Ok(replacer.finish())
 }
 
-fn find_markers(value: &Value) -> impl Iterator<Item = (Range<usize>, Marker, Json)> {
+struct FoundMarker {
+    range: Range<usize>,
+    marker: Marker,
+    json: Json,
+}
+
+fn find_markers(value: &Value) -> impl Iterator<Item = FoundMarker> {
     let candidates = json_scan::references(value.raw_json(), COMMON_PREFIX);
-    candidates.filter_map(|(range, json)| Some((range, Marker::from_json(&json)?, json)))
+    candidates.filter_map(|(range, json)| {
+        let marker = Marker::from_json(&json)?;
+        Some(FoundMarker {
+            range,
+            marker,
+            json,
+        })
+    })
 }

@@ -92,7 +92,7 @@ impl Grants {
 
     /// Sets or removes the cluster-wide role, or the roles in some namespaces.
     pub fn set(&mut self, role: Option<Role>, scope: &NamespaceSet) {
-        // These sort after `Admin`, but include none of its permissions.
+        // Machine roles sort after `Admin`, so storing one would pass every comparison of roles.
         let role = role.filter(|role| !role.is_for_machines());
         match (scope, role) {
             (NamespaceSet::All, _) => self.cluster = role,
@@ -126,7 +126,7 @@ pub struct WorkerBounds {
 }
 
 impl WorkerBounds {
-    /// The first label that is not allowed. Those that announce secrets are not restricted.
+    /// The first label that is not allowed. Labels that announce secrets are not restricted.
     pub fn forbidden_label<'a>(
         &self,
         labels: &'a [(String, String)],
@@ -154,7 +154,10 @@ macro_rules! random_id {
 
         impl $name {
             pub fn parse(text: &str) -> Option<Self> {
-                u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map($name)
+                if text.len() != 16 {
+                    return None;
+                }
+                u64::from_str_radix(text, 16).ok().map($name)
             }
         }
 
@@ -223,7 +226,10 @@ impl MemberName {
 impl fmt::Display for MemberName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.role, self.name)?;
-        self.id.map_or(Ok(()), |id| write!(f, "/{id}"))
+        if let Some(id) = self.id {
+            write!(f, "/{id}")?;
+        }
+        Ok(())
     }
 }
 

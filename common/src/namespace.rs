@@ -113,7 +113,7 @@ impl fmt::Debug for Namespace {
 /// The namespaces that a worker serves, or to which a setting is granted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub enum NamespaceSet {
-    /// Includes those that are created later.
+    /// Includes namespaces that are created later.
     #[default]
     All,
     /// Never empty.
@@ -171,9 +171,10 @@ impl<T> Granted<T> {
         parse_value: impl FnOnce(&str) -> Result<T, Error>,
     ) -> Result<Granted<T>, Error> {
         // The colons of `s3://BUCKET` and `NAME=plugin:PROGRAM` belong to the value.
-        let is_prefix =
-            |(head, rest): &(&str, &str)| !head.contains(['=', '/']) && !rest.starts_with("//");
-        let (namespaces, value) = match text.split_once(':').filter(is_prefix) {
+        let prefixed = text
+            .split_once(':')
+            .filter(|(head, rest)| !head.contains(['=', '/']) && !rest.starts_with("//"));
+        let (namespaces, value) = match prefixed {
             None => (NamespaceSet::single(Namespace::DEFAULT), text),
             Some(("*", value)) => (NamespaceSet::All, value),
             Some((names, value)) => {

@@ -55,8 +55,8 @@ impl OutputKind {
         OutputKind::SuccessMark,
     ];
 
-    /// These are stored. Each has a space, which valid names of parameters do not, and none is the
-    /// start of another.
+    /// The start of the keys of this kind, which is a stored format. Each prefix has a space, which
+    /// valid names of parameters do not, and none is the start of another.
     #[inline]
     const fn prefix(self) -> &'static str {
         match self {
@@ -138,13 +138,12 @@ impl<'a> OutputId<'a> {
 
 #[inline]
 fn split_prefix(key: &str) -> Option<OutputId<'_>> {
-    let decode = |kind: OutputKind| {
-        Some(OutputId {
-            kind,
-            name: key.strip_prefix(kind.prefix())?,
-        })
-    };
-    OutputKind::ALL.into_iter().find_map(decode)
+    for kind in OutputKind::ALL {
+        if let Some(name) = key.strip_prefix(kind.prefix()) {
+            return Some(OutputId { kind, name });
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -19,6 +19,8 @@ use crate::time::WallTime;
 const EPOCH: Date = date(1970, 1, 1);
 /// The epoch was a Thursday, and weeks start on Monday.
 const DAYS_INTO_FIRST_WEEK: i64 = 3;
+const MONTH_BYTES: usize = "2026-12".len();
+const DATE_BYTES: usize = "2026-12-01".len();
 const HOUR_SECONDS: i64 = 3_600;
 const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
 
@@ -56,6 +58,12 @@ impl PartitionNo {
     pub fn previous(self) -> Self {
         PartitionNo(self.0.saturating_sub(1))
     }
+}
+
+/// The first and the last second of a stretch of time.
+struct Interval {
+    first: Timestamp,
+    last: Timestamp,
 }
 
 /// The partitions of one pipeline.
@@ -117,20 +125,17 @@ impl<'a> Calendar<'a> {
 
     /// The key in a form that suits a run id. A repeated hour ends in `b`.
     pub fn short_key(&self, number: PartitionNo) -> String {
-        let short = |number| {
-            self.key(number)
-                .split(':')
-                .next()
-                .unwrap_or_default()
-                .replace('#', "")
-        };
-
-        let key = short(number);
-        if key == short(number.previous()) {
+        let key = self.key_up_to_hour(number);
+        if key == self.key_up_to_hour(number.previous()) {
             key + "b"
         } else {
             key
         }
+    }
+
+    fn key_up_to_hour(&self, number: PartitionNo) -> String {
+        let key = self.key(number);
+        key.split(':').next().unwrap_or_default().replace('#', "")
     }
 
     /// The start of a partition in RFC 3339, with the local offset.
@@ -140,7 +145,7 @@ impl<'a> Calendar<'a> {
 
     /// Reads the key of a partition, or another spelling of its start.
     pub fn parse(&self, text: &str) -> Result<PartitionNo, Error> {
-        let (start, _) = self.parse_interval(text)?;
+        let start = self.parse_interval(text)?.first;
         let number = self.containing_timestamp(start);
         if self
             .start(number)
@@ -159,7 +164,7 @@ impl<'a> Calendar<'a> {
     pub fn parse_exact(&self, text: &str) -> Result<PartitionNo, Error> {
         let number = self.parse(text)?;
         let is_local_hour = self.partitioning.period == Period::Hour
-            && text.len() > 10
+            && text.len() > DATE_BYTES
             && text.parse::<Timestamp>().is_err();
         if is_local_hour
             && let Ok(time) = text.parse::<DateTime>()
@@ -182,8 +187,8 @@ impl<'a> Calendar<'a> {
     /// Reads `FROM..TO`, or one date or time, as the partitions that it touches.
     pub fn parse_range(&self, text: &str) -> Result<RangeInclusive<PartitionNo>, Error> {
         let (from, to) = text.split_once("..").unwrap_or((text, text));
-        let first = self.containing_timestamp(self.parse_interval(from)?.0);
-        let last = self.containing_timestamp(self.parse_interval(to)?.1);
+        let first = self.containing_timestamp(self.parse_interval(from)?.first);
+        let last = self.containing_timestamp(self.parse_interval(to)?.last);
         if last < first {
             return Err(Error::new(
                 Code::Usage,
@@ -212,25 +217,18 @@ impl<'a> Calendar<'a> {
         }
     }
 
-    /// The first and the last second of a month, a day, or an instant.
-    fn parse_interval(&self, text: &str) -> Result<(Timestamp, Timestamp), Error> {
-        let midnight = |day: Date| Some(day.to_zoned(self.zone.clone()).ok()?.timestamp());
-        let days = |first: Date, last: Date| {
-            let end = midnight(last.tomorrow().ok()?)?.as_second();
-            Some((midnight(first)?, Timestamp::from_second(end - 1).ok()?))
-        };
-        let local = || self.zone.to_zoned(text.parse::<DateTime>().ok()?).ok();
+    /// Reads a month, a day, or an instant.
+    fn parse_interval(&self, text: &str) -> Result<Interval, Error> {
         let interval = match text.len() {
-            7 => format!("{text}-01")
+            MONTH_BYTES => format!("{text}-01")
                 .parse()
                 .ok()
-                .and_then(|first: Date| days(first, first.last_of_month())),
-            10 => text.parse().ok().and_then(|day| days(day, day)),
-            _ => text
-                .parse()
-                .ok()
-                .or_else(|| Some(local()?.timestamp()))
-                .map(|at| (at, at)),
+                .and_then(|first: Date| self.days(first, first.last_of_month())),
+            DATE_BYTES => text.parse().ok().and_then(|day| self.days(day, day)),
+            _ => self.parse_instant(text).map(|at| Interval {
+                first: at,
+                last: at,
+            }),
         };
 
         interval.ok_or_else(|| {
@@ -243,6 +241,27 @@ impl<'a> Calendar<'a> {
         })
     }
 
+    /// A time without an offset is in the time zone of the calendar.
+    fn parse_instant(&self, text: &str) -> Option<Timestamp> {
+        if let Ok(timestamp) = text.parse() {
+            return Some(timestamp);
+        }
+        let local: DateTime = text.parse().ok()?;
+        Some(self.zone.to_zoned(local).ok()?.timestamp())
+    }
+
+    fn days(&self, first: Date, last: Date) -> Option<Interval> {
+        let end = self.midnight(last.tomorrow().ok()?)?;
+        Some(Interval {
+            first: self.midnight(first)?,
+            last: Timestamp::from_second(end.as_second() - 1).ok()?,
+        })
+    }
+
+    fn midnight(&self, day: Date) -> Option<Timestamp> {
+        Some(day.to_zoned(self.zone.clone()).ok()?.timestamp())
+    }
+
     fn containing_timestamp(&self, time: Timestamp) -> PartitionNo {
         let day = self.zone.to_datetime(time).date();
         let days = day.duration_since(EPOCH).as_secs().div_euclid(DAY_SECONDS);
@@ -252,7 +271,7 @@ impl<'a> Calendar<'a> {
             Period::Week => (days + DAYS_INTO_FIRST_WEEK).div_euclid(7),
             Period::Month => i64::from(day.year() - EPOCH.year()) * 12 + i64::from(day.month()) - 1,
         };
-        // The calendar has fewer than 10^8 hours on either side of the epoch.
+        // The cast is lossless: the calendar has fewer than 10^8 hours before or after 1970.
         PartitionNo(number as i32)
     }
 

@@ -16,7 +16,7 @@ pub const OBJECT_KEY: &str = "dagmar_object";
 /// The key of a value that Python computes from parameters.
 pub const EXPRESSION_KEY: &str = "dagmar_expression";
 
-/// Inside a string its quotes would be escaped, so it cannot occur there.
+/// How an object starts. It cannot match inside a JSON string, where quotes are escaped.
 const PREFIX: &str = "{\"dagmar_object\": ";
 
 /// Whether the whole value is a Python object, with or without a view.

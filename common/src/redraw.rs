@@ -119,7 +119,7 @@ impl RedrawFilter {
             },
         ] = &mut self.rows[..]
         {
-            // Only the line ending of Windows.
+            // Nothing was redrawn: the `\r` was part of a Windows line ending, which passes as is.
             let line = [take(text), b"\r\n".to_vec()].concat();
             self.rows.clear();
             return self.pass(&line, out);
@@ -153,7 +153,7 @@ impl RedrawFilter {
                 self.is_drawn = false;
             }
             [ESCAPE, b'[', .., b'K'] if self.is_at_start => self.clear_row(out),
-            // The colours of a bar would outlast the text that resets them.
+            // Drop the colours of a bar, because a redraw may remove the sequence that resets them.
             _ if self.is_at_start || self.is_drawn => {}
             _ => {
                 self.finish(out);
@@ -173,7 +173,8 @@ impl RedrawFilter {
     }
 
     fn clear_row(&mut self, out: &mut Vec<u8>) {
-        // A nested bar moves the cursor back up after each frame. This one stays below.
+        // A nested bar moves the cursor back up after each frame. This bar has not, so the rows
+        // above it are final.
         if self.is_drawn {
             self.release(self.cursor, out);
         }

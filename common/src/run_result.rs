@@ -70,17 +70,14 @@ impl Evaluator<'_> {
             return Some(format_data(&reference).into());
         }
 
-        let field = |(key, item): (&String, &Json)| {
+        let mut evaluated = serde_json::Map::new();
+        for (key, item) in fields {
             if key.starts_with(RESERVED_PREFIX) {
                 return None;
             }
-            Some((key.clone(), self.evaluate(item)?))
-        };
-        fields
-            .iter()
-            .map(field)
-            .collect::<Option<_>>()
-            .map(Json::Object)
+            evaluated.insert(key.clone(), self.evaluate(item)?);
+        }
+        Some(Json::Object(evaluated))
     }
 
     fn apply(&mut self, operation: &str, operands: &[Json]) -> Option<Json> {

@@ -27,7 +27,9 @@ impl Schedule {
         let cron = cron
             .parse()
             .map_err(|error: CronError| Error::new(Code::Usage, error.to_string()))?;
-        zone.as_deref().map(time_zone).transpose()?;
+        if let Some(name) = &zone {
+            time_zone(name)?;
+        }
         Ok(Schedule {
             cron,
             time_zone: zone,
@@ -41,15 +43,16 @@ impl Schedule {
 
     /// The latest time up to `now`.
     pub fn latest_time(&self, now: WallTime) -> Option<WallTime> {
-        // A schedule that fires every minute has too many times to enumerate for years.
-        [1, 32, 366, SEARCHED_DAYS_MAX as u64 - 2]
-            .into_iter()
-            .find_map(|days| {
-                let start = now.minus(Span::from_secs(days * 24 * 3_600));
-                self.times_after(start)
-                    .take_while(|time| *time <= now)
-                    .last()
-            })
+        // Search short windows first: a schedule that fires every minute has too many times to
+        // enumerate for years.
+        for days in [1, 32, 366, SEARCHED_DAYS_MAX as u64 - 2] {
+            let start = now.minus(Span::from_secs(days * 24 * 3_600));
+            let past_times = self.times_after(start).take_while(|time| *time <= now);
+            if let Some(latest) = past_times.last() {
+                return Some(latest);
+            }
+        }
+        None
     }
 
     /// All times later than `after`, in order.
@@ -88,14 +91,11 @@ impl Schedule {
     }
 
     fn times_on(&self, day: Date, zone: &TimeZone) -> BTreeSet<WallTime> {
-        let number = |number: i8| number.unsigned_abs().into();
-        let weekday = number(day.weekday().to_sunday_zero_offset());
-        if !self.cron.matches_date(
-            day.year().into(),
-            number(day.month()),
-            number(day.day()),
-            weekday,
-        ) {
+        let year = day.year().into();
+        let month = day.month().unsigned_abs().into();
+        let day_of_month = day.day().unsigned_abs().into();
+        let weekday = day.weekday().to_sunday_zero_offset().unsigned_abs().into();
+        if !self.cron.matches_date(year, month, day_of_month, weekday) {
             return BTreeSet::new();
         }
 
@@ -187,34 +187,40 @@ impl FromStr for CronExpression {
     type Err = CronError;
 
     fn from_str(text: &str) -> Result<Self, CronError> {
-        let shorthand = text
-            .trim()
-            .starts_with('@')
-            .then(|| CronParser::new().parse(text).ok());
-        let shorthand = shorthand.flatten();
+        let shorthand = if text.trim().starts_with('@') {
+            CronParser::new().parse(text).ok()
+        } else {
+            None
+        };
         let text = shorthand.as_ref().map_or(text, |cron| cron.as_str());
         let words: Vec<&str> = text.split_whitespace().collect();
         if words.len() != FIELDS.len() {
             return Err(CronError::FieldCount(words.len()));
         }
 
-        let fields = words.iter().enumerate().map(|(index, word)| {
-            let Field { name, allowed, .. } = FIELDS[index];
-            normalize(index, word).ok_or_else(|| CronError::InvalidField {
-                text: (*word).to_owned(),
-                name,
-                allowed,
-            })
-        });
-        let fields = fields.collect::<Result<Vec<_>, _>>()?;
+        let mut fields = Vec::new();
+        for (index, word) in words.into_iter().enumerate() {
+            let Some(field) = normalize(index, word) else {
+                let Field { name, allowed, .. } = FIELDS[index];
+                return Err(CronError::InvalidField {
+                    text: word.to_owned(),
+                    name,
+                    allowed,
+                });
+            };
+            fields.push(field);
+        }
 
         // As in Vixie cron, either of day and weekday is enough, unless one starts with `*`.
         let needs_both = fields[2].starts_with('*') || fields[4].starts_with('*');
         let parser = CronParser::builder().dom_and_dow(needs_both).build();
-        let cron = parser.parse(&fields.join(" ")).ok();
-        cron.filter(|cron| !needs_both || has_valid_date(&cron.pattern))
-            .map(|cron| Self(Box::new(cron.pattern)))
-            .ok_or(CronError::NeverOccurs)
+        let cron = parser
+            .parse(&fields.join(" "))
+            .map_err(|_| CronError::NeverOccurs)?;
+        if needs_both && !has_valid_date(&cron.pattern) {
+            return Err(CronError::NeverOccurs);
+        }
+        Ok(Self(Box::new(cron.pattern)))
     }
 }
 
@@ -288,24 +294,16 @@ impl CronExpression {
 
     /// The hours and minutes on a matching date, in order.
     pub fn times_of_day(&self) -> impl Iterator<Item = (u16, u16)> {
-        let minutes = move |hour| {
-            self.0
-                .minutes
-                .values()
-                .into_iter()
-                .map(move |minute| (hour, minute))
-        };
-        self.0.hours.values().into_iter().flat_map(minutes)
+        self.0.hours.values().into_iter().flat_map(move |hour| {
+            let minutes = self.0.minutes.values();
+            minutes.into_iter().map(move |minute| (hour, minute))
+        })
     }
 
     /// The values of systemd's `OnCalendar`. One value requires both day and weekday to match, so
     /// an expression that accepts either needs two.
     pub fn systemd_calendars(&self) -> Vec<String> {
         const WEEKDAYS: [&str; 7] = ["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"];
-        let numbers = |field: &CronComponent| {
-            let count = usize::from(field.max - field.min) + 1;
-            systemd_list(&field.values(), count, |number| format!("{number:02}"))
-        };
         let CronPattern {
             minutes,
             hours,
@@ -314,12 +312,12 @@ impl CronExpression {
             days_of_week,
             ..
         } = &*self.0;
-        let time = format!("{}:{}:00", numbers(hours), numbers(minutes));
-        let months = numbers(months);
+        let time = format!("{}:{}:00", systemd_numbers(hours), systemd_numbers(minutes));
+        let months = systemd_numbers(months);
         let weekdays = systemd_list(&days_of_week.values(), 7, |day| {
             WEEKDAYS[usize::from(day)].to_owned()
-        });
-        let weekdays = weekdays.replace('*', "");
+        })
+        .replace('*', "");
         let calendar = |weekdays: &str, days: &str| {
             format!("{weekdays} *-{months}-{days} {time}")
                 .trim_start()
@@ -327,11 +325,19 @@ impl CronExpression {
         };
 
         if self.0.matches_dom_and_dow() {
-            vec![calendar(&weekdays, &numbers(days))]
+            vec![calendar(&weekdays, &systemd_numbers(days))]
         } else {
-            vec![calendar("", &numbers(days)), calendar(&weekdays, "*")]
+            vec![
+                calendar("", &systemd_numbers(days)),
+                calendar(&weekdays, "*"),
+            ]
         }
     }
+}
+
+fn systemd_numbers(field: &CronComponent) -> String {
+    let count = usize::from(field.max - field.min) + 1;
+    systemd_list(&field.values(), count, |number| format!("{number:02}"))
 }
 
 /// Formats sorted values as `Sun,Tue..Fri`, or as `*` if all `count` possible ones are present.

@@ -12,7 +12,7 @@ use crate::output::OutputKind;
 use crate::value::Value;
 
 /// A visitor of all values of a scope, with the number of frames around each and its rank.
-type Visit<'v> = dyn FnMut(&Arc<str>, (u32, Rank), &Value) + 'v;
+type Visit<'v> = dyn FnMut(&Arc<str>, u32, Rank, &Value) + 'v;
 
 /// The position of a node in the order of its section; of two writers the higher one is seen.
 pub type Rank = u32;
@@ -135,7 +135,8 @@ impl ValueView {
         let mut last = OutputKind::File.key("").to_string();
         // The first key after all those with this prefix, which ends with a space.
         last.replace_range(last.len() - 1.., "!");
-        from_first.split(&last).0
+        let (artifacts, _, _) = from_first.split(&last);
+        artifacts
     }
 
     /// Calls `visit` with every entry, in order of names.
@@ -337,11 +338,12 @@ impl Scope {
     /// Like [`Self::artifacts`], but decodes only those whose [path](Artifact::path) is wanted.
     pub fn artifacts_where(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Artifact> {
         let mut all = BTreeMap::new();
-        self.for_each_ranked(&mut |name, rank, value| {
+        self.for_each_ranked(&mut |name, depth, rank, value| {
             if artifact::path_in_key(name).is_some_and(is_wanted)
                 && let Some(artifact) = Artifact::from_output(name, value)
             {
-                all.insert(name.clone(), ((rank, artifact::position(value)), artifact));
+                let precedence = (depth, rank, artifact::position(value));
+                all.insert(name.clone(), (precedence, artifact));
             }
         });
         let mut all: Vec<_> = all.into_values().collect();
@@ -354,11 +356,14 @@ impl Scope {
     pub fn artifacts_with_prefix(&self, prefix: &str, visit: &mut dyn FnMut(Artifact) -> bool) {
         let prefix = OutputKind::File.key(prefix);
         let mut current = Some(self);
-        let mut read =
-            |name: &str, value: &Value| Artifact::from_output(name, value).is_none_or(&mut *visit);
-        while let Some(scope) =
-            current.filter(|scope| scope.overlay.for_each_with_prefix(&prefix, &mut read))
-        {
+        let mut read = |name: &str, value: &Value| match Artifact::from_output(name, value) {
+            Some(artifact) => visit(artifact),
+            None => true,
+        };
+        while let Some(scope) = current {
+            if !scope.overlay.for_each_with_prefix(&prefix, &mut read) {
+                return;
+            }
             current = scope.base.as_deref();
         }
     }
@@ -375,17 +380,17 @@ impl Scope {
 
     /// Visits all entries, the outermost first.
     pub fn for_each(&self, visit: &mut dyn FnMut(&Arc<str>, &Value)) {
-        self.for_each_ranked(&mut |name, _, value| visit(name, value));
+        self.for_each_ranked(&mut |name, _, _, value| visit(name, value));
     }
 
-    /// The same, with the number of frames around this one and the rank. Returns that number.
+    /// Like [`Self::for_each`], with the depth and rank of each entry. Returns this scope's depth.
     fn for_each_ranked(&self, visit: &mut Visit<'_>) -> u32 {
         let depth = self
             .base
             .as_ref()
             .map_or(0, |base| 1 + base.for_each_ranked(visit));
         self.overlay
-            .for_each(&mut |name, rank, value| visit(name, (depth, rank), value));
+            .for_each(&mut |name, rank, value| visit(name, depth, rank, value));
         depth
     }
 }

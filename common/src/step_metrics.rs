@@ -56,23 +56,20 @@ impl<'a> MetricRecord<'a> {
             _ => return None,
         };
 
-        let time = WallTime(
-            fields
-                .next()?
-                .parse()
-                .ok()
-                .filter(|time| TIMES.contains(time))?,
-        );
+        let time = WallTime(fields.next()?.parse().ok()?);
+        if !TIMES.contains(&time.0) {
+            return None;
+        }
         let step = match fields.next()? {
             "" => None,
             step => Some(step.parse().ok()?),
         };
         let mut values = Vec::new();
         while let Some(name) = fields.next() {
-            let is_valid = |json: &&str| Value::is_valid(json);
-            let json = fields
-                .next()
-                .filter(|json| is_name(name) && is_valid(json))?;
+            let json = fields.next()?;
+            if !is_name(name) || !Value::is_valid(json) {
+                return None;
+            }
             values.push((name.into(), json.into()));
         }
 
@@ -100,9 +97,13 @@ impl<'a> MetricRecord<'a> {
         let whole = PREFIXES
             .iter()
             .find_map(|prefix| variable.strip_prefix(prefix))?;
-        let split = whole.rsplit_once(STEP_SEPARATOR);
-        let split = split.and_then(|(name, step)| Some((name, step.parse::<u32>().ok()?)));
-        let (name, step) = split.map_or((whole, None), |(name, step)| (name, Some(step.into())));
+        let (name, step) = if let Some((name, suffix)) = whole.rsplit_once(STEP_SEPARATOR)
+            && let Ok(step) = suffix.parse::<u32>()
+        {
+            (name, Some(step.into()))
+        } else {
+            (whole, None)
+        };
         is_name(name).then(|| Self::tracked(name.to_lowercase(), step, &Value::infer(text), time))
     }
 }
@@ -118,9 +119,10 @@ impl fmt::Display for MetricRecord<'_> {
         if let Some(step) = self.step {
             write!(f, "{step}")?;
         }
-        self.values
-            .iter()
-            .try_for_each(|(name, json)| write!(f, "\t{name}\t{json}"))
+        for (name, json) in &self.values {
+            write!(f, "\t{name}\t{json}")?;
+        }
+        Ok(())
     }
 }
 
@@ -133,7 +135,7 @@ pub fn is_variable(variable: &str) -> bool {
     PREFIXES.iter().any(|prefix| variable.starts_with(prefix))
 }
 
-/// The number that the JSON of a metric stands for. Those that are not finite are strings.
+/// The number that the JSON of a metric stands for. NaN and the infinities are strings.
 pub fn number(json: &str) -> Option<f64> {
     match json {
         "\"NaN\"" => Some(f64::NAN),
@@ -198,22 +200,20 @@ impl MetricSummary {
         let mut budget = METRIC_SUMMARY_BYTES_MAX;
         let mut is_partial = self.is_partial;
         for (name, last) in &self.metrics {
-            let is_small = |value: &Value| value.raw_json().len() <= SUMMARY_VALUE_BYTES_MAX;
-            let fitted = Value::parse(&last.json)
-                .ok()
-                .filter(is_small)
-                .and_then(|value| {
-                    let mentions = 1 + usize::from(last.count > 1) + usize::from(last.is_tracked);
-                    let bytes =
-                        SUMMARY_ENTRY_BYTES + mentions * name.len() + value.raw_json().len();
-                    Some((budget.checked_sub(bytes)?, value))
-                });
-            let Some((rest, value)) = fitted else {
+            let Ok(value) = Value::parse(&last.json) else {
                 is_partial = true;
                 continue;
             };
+            // The name is repeated in `counts` and in `tracked`.
+            let mentions = 1 + usize::from(last.count > 1) + usize::from(last.is_tracked);
+            let value_bytes = value.raw_json().len();
+            let bytes = SUMMARY_ENTRY_BYTES + mentions * name.len() + value_bytes;
+            if value_bytes > SUMMARY_VALUE_BYTES_MAX || bytes > budget {
+                is_partial = true;
+                continue;
+            }
 
-            budget = rest;
+            budget -= bytes;
             outputs.push(output(OutputKind::Metric.key(name), value));
             if last.count > 1 {
                 counts.insert(name.clone(), last.count.into());
@@ -236,8 +236,8 @@ impl MetricSummary {
     pub fn from_outputs(outputs: &[(Arc<str>, Value)]) -> Self {
         let series = outputs
             .iter()
-            .find(|(key, _)| OutputKind::MetricSeries.matches(key));
-        let series = series.map(|(_, value)| value.to_json());
+            .find(|(key, _)| OutputKind::MetricSeries.matches(key))
+            .map(|(_, value)| value.to_json());
         let is_partial = series
             .as_ref()
             .is_some_and(|series| series["is_partial"] != false);
@@ -311,25 +311,25 @@ pub struct MetricSource<'a> {
 impl<'a> MetricSource<'a> {
     /// The attempts of a step, oldest first.
     pub fn all_of(node: &'a NodeRecord) -> Vec<Self> {
-        let source = |attempt| MetricSource {
-            attempt: Some(attempt),
-            summary: None,
-        };
-        let mut sources: Vec<Self> = node.attempts.iter().map(source).collect();
+        let mut sources: Vec<Self> = node
+            .attempts
+            .iter()
+            .map(|attempt| MetricSource {
+                attempt: Some(attempt),
+                summary: None,
+            })
+            .collect();
         let summary = MetricSummary::from_outputs(&node.outputs);
-        let summary = match (node.status, node.attempts.last().map(|last| last.status)) {
-            (NodeStatus::Succeeded, Some(AttemptStatus::Succeeded)) => summary,
-            (NodeStatus::Succeeded, _) => {
-                sources.push(MetricSource {
-                    attempt: None,
-                    summary: None,
-                });
-                summary
-            }
-            // Some failures discard all outputs.
-            (NodeStatus::Failed, Some(AttemptStatus::Failed)) if !summary.is_empty() => summary,
+        match (node.status, node.attempts.last().map(|last| last.status)) {
+            (NodeStatus::Succeeded, Some(AttemptStatus::Succeeded)) => {}
+            (NodeStatus::Succeeded, _) => sources.push(MetricSource {
+                attempt: None,
+                summary: None,
+            }),
+            // Some failures discard all outputs, so with an empty summary the log must be read.
+            (NodeStatus::Failed, Some(AttemptStatus::Failed)) if !summary.is_empty() => {}
             _ => return sources,
-        };
+        }
 
         if let Some(last) = sources.last_mut() {
             last.summary = Some(summary);
@@ -348,40 +348,10 @@ impl<'a> MetricSource<'a> {
             return Ok(());
         }
         let mut counts = BTreeMap::<String, u64>::new();
-        let mut pending = Vec::new();
-        let mut visit_text = |text: LogText<&[u8]>| {
-            if text.stream != LogStream::Metrics {
-                return;
-            }
-            pending.extend_from_slice(text.bytes);
-            let Some(end) = text.bytes.iter().rposition(|byte| *byte == b'\n') else {
-                return;
-            };
-
-            let complete = pending.len() - text.bytes.len() + end + 1;
-            let lines = String::from_utf8_lossy(&pending[..complete]);
-            for MetricRecord {
-                time, step, values, ..
-            } in lines.lines().filter_map(MetricRecord::parse)
-            {
-                for (name, json) in &values {
-                    let count = entry(&mut counts, name);
-                    visit(MetricValue {
-                        name,
-                        json,
-                        step,
-                        time,
-                        index: *count,
-                    });
-                    *count += 1;
-                }
-            }
-            pending.drain(..complete);
+        let read = match self.attempt {
+            Some(attempt) => visit_logged_values(attempt, read_log, &mut counts, visit),
+            None => Ok(()),
         };
-
-        let read = self
-            .attempt
-            .map_or(Ok(()), |attempt| read_log(attempt, &mut visit_text));
         let time = self.attempt.map_or(WallTime(0), |attempt| {
             attempt.started_at.plus(attempt.duration)
         });
@@ -399,6 +369,43 @@ impl<'a> MetricSource<'a> {
         }
         read
     }
+}
+
+/// Visits the values in the log of an attempt, and counts them by name in `counts`.
+fn visit_logged_values(
+    attempt: &AttemptRecord,
+    read_log: &ReadAttemptLog<'_>,
+    counts: &mut BTreeMap<String, u64>,
+    visit: &mut dyn FnMut(MetricValue<'_>),
+) -> Result<(), Error> {
+    // A line can span several texts, so its start waits here for its end.
+    let mut pending = Vec::new();
+    read_log(attempt, &mut |text| {
+        if text.stream != LogStream::Metrics {
+            return;
+        }
+        pending.extend_from_slice(text.bytes);
+        let Some(end) = text.bytes.iter().rposition(|byte| *byte == b'\n') else {
+            return;
+        };
+
+        let complete = pending.len() - text.bytes.len() + end + 1;
+        let lines = String::from_utf8_lossy(&pending[..complete]);
+        for record in lines.lines().filter_map(MetricRecord::parse) {
+            for (name, json) in &record.values {
+                let count = entry(counts, name);
+                visit(MetricValue {
+                    name,
+                    json,
+                    step: record.step,
+                    time: record.time,
+                    index: *count,
+                });
+                *count += 1;
+            }
+        }
+        pending.drain(..complete);
+    })
 }
 
 /// Completes the metrics among a step's outputs for `user_defined_metrics` in the JSON run log: adds
@@ -429,22 +436,23 @@ pub fn expand_outputs(
         Some(_) => {}
     });
 
-    // Only step 0 is left of a series whose log is gone.
-    let series = series
-        .into_iter()
-        .filter(|(_, steps)| steps.keys().any(|step| *step != 0));
-    let objects = series.map(|(name, steps)| {
-        let fields = steps
+    let mut objects = Vec::new();
+    for (name, steps) in series {
+        // If the log is gone, only step 0 is left, and the metric stays a plain value.
+        if steps.keys().all(|step| *step == 0) {
+            continue;
+        }
+        let fields: Vec<String> = steps
             .iter()
-            .map(|(step, json)| format!("\"{step}\": {json}"));
-        (
-            name,
-            format!("{{{}}}", fields.collect::<Vec<_>>().join(", ")),
-        )
-    });
+            .map(|(step, json)| format!("\"{step}\": {json}"))
+            .collect();
+        objects.push((name, format!("{{{}}}", fields.join(", "))));
+    }
     let mut expanded: BTreeMap<Arc<str>, Value> = outputs.drain(..).collect();
     for (name, json) in missing.into_iter().chain(objects) {
-        expanded.extend(Value::parse(&json).map(|value| (OutputKind::Metric.key(&name), value)));
+        if let Ok(value) = Value::parse(&json) {
+            expanded.insert(OutputKind::Metric.key(&name), value);
+        }
     }
     outputs.extend(expanded);
 }

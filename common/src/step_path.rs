@@ -39,11 +39,10 @@ pub fn format_step_reference(run: impl std::fmt::Display, dot_path: &str) -> Str
 
 /// What a frame appends to the path of its composite: `[3]` or `.left`.
 pub fn format_frame_key(key: &str) -> String {
-    if key == WILDCARD
-        || key
-            .parse::<u32>()
-            .is_ok_and(|index| index.to_string() == key)
-    {
+    let is_index = key
+        .parse::<u32>()
+        .is_ok_and(|index| index.to_string() == key);
+    if is_index || key == WILDCARD {
         return format!("[{key}]");
     }
     let mut suffix = ".".to_owned();
@@ -96,13 +95,14 @@ fn unescape(path: &str) -> String {
     if !path.contains('%') {
         return path.to_owned();
     }
-    ESCAPES
-        .iter()
-        .fold(path.to_owned(), |path, (symbol, escape)| {
-            let symbol = symbol.to_string();
-            path.replace(escape, &symbol)
-                .replace(&escape.to_lowercase(), &symbol)
-        })
+    let mut unescaped = path.to_owned();
+    for (symbol, escape) in ESCAPES {
+        let symbol = symbol.to_string();
+        unescaped = unescaped
+            .replace(escape, &symbol)
+            .replace(&escape.to_lowercase(), &symbol);
+    }
+    unescaped
 }
 
 #[cfg(test)]

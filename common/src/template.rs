@@ -95,8 +95,8 @@ impl<'a> TemplateValues<'a> {
         if let Some(found) = self.found.borrow().get(name) {
             return Ok(Rc::clone(found));
         }
-        let value = (self.lookup)(name);
-        let value = value.ok_or_else(|| TemplateError::NoParameter { name: name.into() })?;
+        let value =
+            (self.lookup)(name).ok_or_else(|| TemplateError::NoParameter { name: name.into() })?;
         if value.raw_json().len() > SUBSTITUTED_BYTES_MAX {
             return Err(TemplateError::TooLong);
         }
@@ -155,11 +155,12 @@ impl<'t> Template<'t> {
     /// A text for people. A file or directory stands for its name.
     pub fn to_message(self, values: &TemplateValues<'_>) -> Result<String, TemplateError> {
         self.substitute(|placeholder| {
-            let describe = |data: &DataRef| match data {
+            let value = placeholder.select(values)?;
+            let described = data::replace_references(&value, |data| match data {
                 DataRef::Object { type_name, .. } => Some(Value::text(type_name)),
                 _ => data.name().map(|name| Value::text(&display_path(name))),
-            };
-            Ok(data::replace_references(&placeholder.select(values)?, describe).unquoted())
+            });
+            Ok(described.unquoted())
         })
     }
 
@@ -168,9 +169,11 @@ impl<'t> Template<'t> {
     pub fn to_pattern(self, values: &TemplateValues<'_>) -> Result<String, TemplateError> {
         let pattern = self.substitute(|placeholder| {
             let value = placeholder.select(values)?;
-            match DataRef::from_value(&value).as_ref().map(DataRef::name) {
-                Some(Some(name)) => Ok(artifact::pattern_of_name(name)),
-                Some(None) => Err(TemplateError::Object(placeholder.to_string())),
+            match DataRef::from_value(&value) {
+                Some(DataRef::File { name, .. } | DataRef::Dir { name, .. }) => {
+                    Ok(artifact::pattern_of_name(&name))
+                }
+                Some(DataRef::Object { .. }) => Err(TemplateError::Object(placeholder.to_string())),
                 None if value.raw_json().starts_with(['[', '{']) => {
                     Err(TemplateError::Collection(placeholder.to_string()))
                 }
@@ -311,13 +314,9 @@ impl<'t> Placeholder<'t> {
         let mut json = found.json.get_or_init(|| found.value.to_json());
         let mut parent = name;
         for field in self.fields() {
-            let data = (field == "name")
-                .then(|| DataRef::from_json(json))
-                .flatten();
-            if data
-                .as_ref()
-                .and_then(DataRef::name)
-                .is_some_and(|name| name.to_str().is_none())
+            if field == "name"
+                && let Some(data) = DataRef::from_json(json)
+                && data.name().is_some_and(|name| name.to_str().is_none())
             {
                 return Err(TemplateError::NotText(self.to_string()));
             }

@@ -72,11 +72,12 @@ impl Span {
             ("s", 1_000_000),
             ("ms", 1_000),
         ];
-        let unit = units
-            .into_iter()
-            .find(|(_, micros)| self.0.is_multiple_of(*micros));
-        let (unit, micros) = unit.unwrap_or(("µs", 1));
-        format!("{}{unit}", self.0 / micros)
+        for (unit, micros) in units {
+            if self.0.is_multiple_of(micros) {
+                return format!("{}{unit}", self.0 / micros);
+            }
+        }
+        format!("{}µs", self.0)
     }
 
     pub fn as_std(self) -> std::time::Duration {
@@ -119,30 +120,27 @@ impl WallTime {
 
     /// The civil time in UTC: year, month, day, hour, minute, second, microsecond.
     ///
-    /// Counts days in eras of 400 years that start on a first of March, where leap days end them.
+    /// This is Howard Hinnant's `civil_from_days`. It counts in eras of 400 years, and starts each
+    /// year in March, so that a leap day is the last day of its year.
     pub fn civil(self) -> (i64, u8, u8, u8, u8, u8, u32) {
         const DAY: i64 = 86_400_000_000;
         let days = self.0.div_euclid(DAY) + 719_468;
         let rest = self.0.rem_euclid(DAY);
         let era = days.div_euclid(146_097);
-        let day = days.rem_euclid(146_097);
-        let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-        let day = day - (365 * year + year / 4 - year / 100);
-        let month = (5 * day + 2) / 153;
-        let day = day - (153 * month + 2) / 5 + 1;
-        let month = if month < 10 { month + 3 } else { month - 9 };
-        let year = era * 400 + year + i64::from(month <= 2);
+        let day_of_era = days.rem_euclid(146_097);
+        let year_of_era =
+            (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+        let months_since_march = (5 * day_of_year + 2) / 153;
+        let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
+        let month = (months_since_march + 2) % 12 + 1;
+        let year = era * 400 + year_of_era + i64::from(month <= 2);
         let seconds = rest / 1_000_000;
-        let clock = [seconds / 3_600, seconds / 60 % 60, seconds % 60].map(|part| part as u8);
-        (
-            year,
-            month as u8,
-            day as u8,
-            clock[0],
-            clock[1],
-            clock[2],
-            (rest % 1_000_000) as u32,
-        )
+        let hour = (seconds / 3_600) as u8;
+        let minute = (seconds / 60 % 60) as u8;
+        let second = (seconds % 60) as u8;
+        let micros = (rest % 1_000_000) as u32;
+        (year, month as u8, day as u8, hour, minute, second, micros)
     }
 
     /// RFC 3339 in UTC with milliseconds: `2026-11-20T10:02:11.412Z`.

@@ -175,12 +175,13 @@ fn canonicalize(json: &str) -> String {
 /// The length of the JSON string at the start of `json`, quotes included.
 fn string_length(json: &str) -> usize {
     let mut is_escaped = false;
-    let end = json.bytes().skip(1).position(|byte| {
-        let is_end = byte == b'"' && !is_escaped;
+    for (index, byte) in json.bytes().enumerate().skip(1) {
+        if byte == b'"' && !is_escaped {
+            return index + 1;
+        }
         is_escaped = byte == b'\\' && !is_escaped;
-        is_end
-    });
-    end.map_or(json.len(), |end| end + 2)
+    }
+    json.len()
 }
 
 fn write_json_string(text: &str, out: &mut String) {

@@ -31,9 +31,8 @@ pub struct AuditedRequest(MessageDescriptor);
 
 impl AuditedRequest {
     pub fn of_method(path: &str) -> Option<AuditedRequest> {
-        Some(json::find_method(path)?.input())
-            .filter(has_audited_fields)
-            .map(AuditedRequest)
+        let request = json::find_method(path)?.input();
+        has_audited_fields(&request).then_some(AuditedRequest(request))
     }
 
     /// None if the body is malformed.
@@ -41,14 +40,12 @@ impl AuditedRequest {
         let ([_, length @ ..], rest) = body.split_first_chunk::<FRAME_HEADER_BYTES>()?;
         let mut rest = rest.get(..u32::from_be_bytes(*length) as usize)?;
 
-        // A dynamic message is several times larger than the one that the handler gets.
+        // Decode only audited fields: a dynamic message is several times larger than a typed one.
         let mut audited = Vec::new();
         while !rest.is_empty() {
             let field = take_field(&mut rest)?;
-            if self
-                .0
-                .get_field(field.number)
-                .is_some_and(|field| is_audited(&field))
+            if let Some(descriptor) = self.0.get_field(field.number)
+                && is_audited(&descriptor)
             {
                 audited.extend_from_slice(field.encoded);
             }
@@ -75,17 +72,14 @@ fn details(message: &DynamicMessage) -> AuditDetails {
     let mut found = AuditDetails::new();
     for (field, value) in message.fields().filter(|(field, _)| is_audited(field)) {
         let name = field.name();
-        match value
-            .as_message()
-            .filter(|inner| has_audited_fields(&inner.descriptor()))
+        if let Some(inner) = value.as_message()
+            && has_audited_fields(&inner.descriptor())
         {
-            Some(inner) => {
-                let inner = details(inner).into_iter();
-                found.extend(inner.map(|(key, value)| (format!("{name}.{key}"), value)));
+            for (key, detail) in details(inner) {
+                found.insert(format!("{name}.{key}"), detail);
             }
-            None => {
-                found.insert(name.into(), shorten(text(&field, value), VALUE_CHARS_MAX));
-            }
+        } else {
+            found.insert(name.into(), shorten(text(&field, value), VALUE_CHARS_MAX));
         }
     }
     found
@@ -99,13 +93,12 @@ fn text(field: &FieldDescriptor, value: &Value) -> String {
             .take(VALUE_CHARS_MAX)
             .map(|byte| format!("{byte:02x}"))
             .collect(),
-        Value::List(items) => Vec::from_iter(
-            items
-                .iter()
-                .take(VALUE_CHARS_MAX)
-                .map(|element| text(field, element)),
-        )
-        .join(","),
+        Value::List(items) => items
+            .iter()
+            .take(VALUE_CHARS_MAX)
+            .map(|element| text(field, element))
+            .collect::<Vec<_>>()
+            .join(","),
         Value::EnumNumber(number) => {
             let variant = field
                 .kind()

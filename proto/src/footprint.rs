@@ -1,7 +1,8 @@
 //! How much memory a request will take, estimated from its bytes before anything decodes them.
 //!
-//! The size on the wire says little: two bytes are an empty message of 240. So the estimate walks
-//! the fields with the descriptors of the API, and covers every present and future method.
+//! The size on the wire says little: an empty message takes two bytes there, and 240 in memory. So
+//! the estimate walks the fields with the descriptors of the API, and covers every present and
+//! future method.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -12,7 +13,7 @@ use thiserror::Error;
 use crate::DECODED_DESCRIPTORS;
 use crate::wire::take_field;
 
-/// Messages inside messages. Those of the API have fewer than ten levels.
+/// The deepest nesting of messages. The API itself needs fewer than ten levels.
 pub const DEPTH_MAX: usize = 32;
 
 /// How often the bytes of a request exist at once, between the socket and the log.
@@ -29,7 +30,7 @@ const JSON_NODE_BYTES: usize = 104;
 const JSON_CONTAINER_BYTES: usize = 4 * JSON_NODE_BYTES;
 /// The trees that exist while a request in JSON is transcoded.
 const TRANSCODED_TREES: usize = 3;
-/// No two bytes decode to more than twice this.
+/// An upper bound on the memory that one encoded byte decodes to.
 const EXPANSION_MAX: usize = 1_024;
 
 /// The fields of type `bytes` that hold a message, with the type of that message.
@@ -105,7 +106,7 @@ impl Scan {
         }
         let fields = &LAYOUTS.messages[layout];
         while !rest.is_empty() {
-            // prost would follow a field beyond the end of its message before it fails.
+            // Refuse here: prost would decode a field beyond the end of its message before failing.
             let field = take_field(&mut rest).ok_or(ScanError::Malformed)?;
             // Decoders skip unknown fields.
             let Some(Some(layout)) = fields.get(field.number as usize) else {
@@ -131,7 +132,7 @@ impl Scan {
             }
             Content::Message(layout) => self.message(layout, bytes, depth + 1)?,
             Content::Embedded(layout) => match self.message(layout, bytes, depth + 1) {
-                // The request itself is well-formed, and the decoder of this field has a better error.
+                // Charge the worst case, and let the decoder of this field report a better error.
                 Err(ScanError::Malformed) => self.bytes += bytes.len() * EXPANSION_MAX,
                 scanned => scanned?,
             },
@@ -271,14 +272,6 @@ fn value_bytes(kind: &Kind) -> usize {
 
 /// A struct has room for all of its fields, even if the message has none of them.
 fn struct_bytes(message: &MessageDescriptor) -> usize {
-    let field_bytes = |field: FieldDescriptor| {
-        if is_repeated(&field) {
-            HANDLE_BYTES
-        } else {
-            value_bytes(&field.kind())
-        }
-    };
-
     let plain = message
         .fields()
         .filter(|field| field.containing_oneof().is_none());
@@ -286,6 +279,14 @@ fn struct_bytes(message: &MessageDescriptor) -> usize {
         .oneofs()
         .filter_map(|oneof| oneof.fields().map(field_bytes).max());
     plain.map(field_bytes).chain(oneofs).sum()
+}
+
+fn field_bytes(field: FieldDescriptor) -> usize {
+    if is_repeated(&field) {
+        HANDLE_BYTES
+    } else {
+        value_bytes(&field.kind())
+    }
 }
 
 #[cfg(test)]

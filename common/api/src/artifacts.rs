@@ -94,7 +94,7 @@ pub(crate) fn describe_file(path: &Path, content: &FileContent) -> v1::Artifact 
             });
         }
         FileLocation::Bucket(object) => {
-            // Its content has not been read.
+            // The object was never downloaded, so its hash is not the SHA-256 of its content.
             artifact.sha256.clear();
             artifact.url.clone_from(&object.url);
         }

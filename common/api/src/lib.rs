@@ -111,14 +111,14 @@ pub trait RunService: RunAccess {
     /// Streams the content of one file.
     fn read_artifact(&self, request: v1::ReadArtifactRequest) -> Result<ArtifactChunks, Error>;
 
-    /// Opens verified blobs. Those on another machine are downloaded to unnamed files in
+    /// Opens verified blobs. Blobs on another machine are downloaded to unnamed files in
     /// `spool_dir`, which leave nothing behind.
     fn open_blobs(&self, blobs: &[Digest], spool_dir: &Path) -> Result<Vec<File>, Error>;
 
     /// Follows a file back to its raw inputs, or forward to the results that used it.
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error>;
 
-    /// Copies those of the blobs into a store that it does not have yet.
+    /// Copies blobs into a store, skipping the blobs that it already has.
     fn download_blobs(&self, blobs: &[Digest], into: &BlobStore) -> Result<(), Error>;
 
     /// Deletes ended runs, with their output and the blobs that no other run references.
@@ -304,11 +304,11 @@ pub fn list_runs(
         query.limit = limit - runs.len();
         let page = service.list(&query)?;
         // A run that ends meanwhile can be on two pages.
-        runs.extend(
-            page.runs
-                .into_iter()
-                .filter(|run| seen.insert(run.run_id.clone())),
-        );
+        for run in page.runs {
+            if seen.insert(run.run_id.clone()) {
+                runs.push(run);
+            }
+        }
         query.page_token = page.next_page_token;
         if query.page_token.is_empty() || runs.len() >= limit {
             runs.sort_by(|a, b| (b.submitted_at, &b.run_id).cmp(&(a.submitted_at, &a.run_id)));

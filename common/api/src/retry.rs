@@ -23,11 +23,11 @@ pub struct RetryRequest {
 /// The pipeline and the code of a retry.
 #[derive(Clone, Debug)]
 pub enum RetrySource {
-    /// Those of the caller's working tree. The id and the tag remain the run's.
+    /// Taken from the caller's working tree. The id and the tag remain the run's.
     Current(Box<Submission>),
-    /// The recorded ones. A run that ran in this working tree uses the files that are there.
+    /// Taken from the record. A run that ran in this working tree uses the files that are there.
     Recorded,
-    /// The recorded ones. A run that ran in place continues in a fresh directory.
+    /// Taken from the record. A run that ran in place continues in a fresh directory.
     Original,
     /// The current version of the run's deployed pipeline. Only a coordinator has a ticket.
     Latest(Option<DueTicket>),
@@ -79,7 +79,7 @@ pub enum ReproducedCode {
         /// Whether steps with `idempotent: false` run, instead of keeping their results.
         runs_non_idempotent: bool,
     },
-    /// Newer ones. Only affected steps with `cache: true` run.
+    /// A newer pipeline and code. Only affected steps with `cache: true` run.
     Changed {
         /// It has the parameters of the original.
         submission: Box<Submission>,

@@ -28,9 +28,9 @@ impl From<Submission> for SubmitRequest {
 
 /// Results that a run starts with.
 pub enum ResultReuse {
-    /// Those of an earlier run that are still valid.
+    /// The results of an earlier run that are still valid.
     ValidResults(RunId),
-    /// Those that the run got in a directory.
+    /// The results that the run produced in a directory, before it moved to a cluster.
     Transferred(TransferredSteps),
 }
 

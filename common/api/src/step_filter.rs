@@ -69,17 +69,12 @@ impl StepFilter {
     pub fn check_found(&self, run: &RunId) -> Result<(), Error> {
         match (&self.path, self.attempt) {
             (Some(path), _) if !self.found_step => {
-                let hint = |path: &String| {
-                    format!(
-                        "did you mean `{}`?",
-                        escape_invisible(&format_step_path(path))
-                    )
-                };
-                Err(self
-                    .namesake
-                    .iter()
-                    .map(hint)
-                    .fold(no_such_step(run, path), Error::with_detail))
+                let mut error = no_such_step(run, path);
+                if let Some(namesake) = &self.namesake {
+                    let suggestion = escape_invisible(&format_step_path(namesake));
+                    error = error.with_detail(format!("did you mean `{suggestion}`?"));
+                }
+                Err(error)
             }
             (Some(path), Some(number)) if !self.found_attempt => {
                 Err(no_such_attempt(run, path, number))

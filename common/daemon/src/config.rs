@@ -51,8 +51,12 @@ pub fn parse_size(text: &str) -> Result<u64, &'static str> {
 
 fn find_config<P: Parser>(args: &[OsString]) -> Option<(Daemon, PathBuf)> {
     // Avoids parsing the arguments of all other commands twice.
-    args.iter()
-        .find(|arg| arg.as_encoded_bytes().starts_with(FLAG.as_bytes()))?;
+    let has_flag = args
+        .iter()
+        .any(|arg| arg.as_encoded_bytes().starts_with(FLAG.as_bytes()));
+    if !has_flag {
+        return None;
+    }
     let daemon = Daemon::find::<P>(args)?;
     let path = daemon.matches.get_one::<PathBuf>(ARGUMENT)?.clone();
     Some((daemon, path))
@@ -73,7 +77,7 @@ struct Setting {
 impl Daemon {
     /// Finds the selected command or subcommand that accepts a configuration file.
     fn find<P: Parser>(args: &[OsString]) -> Option<Daemon> {
-        // Required flags may still be missing.
+        // Ignore errors: required flags may be in the file, which has not been read yet.
         let root_matches = P::command()
             .ignore_errors(true)
             .try_get_matches_from(args)
@@ -99,7 +103,7 @@ impl Daemon {
     fn read(&self, path: &Path) -> Result<Vec<Setting>, Error> {
         let text = fs::read_to_string(path).map_err(|error| invalid(path, error))?;
         let table = text.parse::<Table>().map_err(|error| {
-            // The line itself may hold a password.
+            // Report only the line number, because the line may hold a password.
             let before = error
                 .span()
                 .and_then(|span| text.get(..span.start))
@@ -149,7 +153,8 @@ fn to_args(argument: &Arg, flag: &str, value: &Value) -> Option<Vec<String>> {
             .map(|(name, item)| arg(&format!("{name}="), item))
             .collect(),
         (ArgAction::Append | ArgAction::Set, item) => Some(vec![arg("", item)?]),
-        (_, Value::Boolean(is_set)) => Some(Vec::from_iter(is_set.then(|| flag.to_owned()))),
+        (_, Value::Boolean(true)) => Some(vec![flag.to_owned()]),
+        (_, Value::Boolean(false)) => Some(Vec::new()),
         _ => None,
     }
 }
@@ -179,8 +184,10 @@ fn attribute_to_file(error: Error, path: &Path, settings: &[Setting]) -> Error {
         .map(ToString::to_string)
         .unwrap_or_default();
     let flag = usage.split([' ', '=', '[']).next().unwrap_or_default();
-    let is_source = |setting: &&Setting| setting.flag == flag && !setting.args.is_empty();
-    let Some(setting) = settings.iter().find(is_source) else {
+    let culprit = settings
+        .iter()
+        .find(|setting| setting.flag == flag && !setting.args.is_empty());
+    let Some(setting) = culprit else {
         return error;
     };
 

@@ -38,7 +38,7 @@ pub fn host_name() -> String {
         .into_owned()
 }
 
-/// Starts a named thread that nobody joins.
+/// Starts a named, detached thread.
 pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
     let thread = std::thread::Builder::new()
         .name(name.to_owned())

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -60,20 +60,15 @@ pub fn run(
 
     let mut child = command.spawn().map_err(classify)?;
     let result = communicate(&mut child, input, Instant::now() + timeout);
-    let (status, [stdout, stderr]) = result.map_err(|error| {
-        // Each of these fails only if there is nothing left to kill.
-        let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
-        let _ = child.kill().and_then(|()| child.wait());
-        classify(error)
-    })?;
-    if status.success() {
-        Ok(stdout)
-    } else {
-        Err(SubprocessError::Failed(Output {
-            status,
-            stdout,
-            stderr,
-        }))
+    match result {
+        Ok(output) if output.status.success() => Ok(output.stdout),
+        Ok(output) => Err(SubprocessError::Failed(output)),
+        Err(error) => {
+            // Each of these fails only if there is nothing left to kill.
+            let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
+            let _ = child.kill().and_then(|()| child.wait());
+            Err(classify(error))
+        }
     }
 }
 
@@ -83,10 +78,8 @@ fn describe_failure(output: &Output) -> String {
         .status
         .code()
         .map_or("a signal".to_owned(), |code| format!("exit {code}"));
-    match String::from_utf8_lossy(&output.stderr)
-        .lines()
-        .rfind(|line| !line.trim().is_empty())
-    {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    match stderr.lines().rfind(|line| !line.trim().is_empty()) {
         Some(last) => format!("{status}: {last}"),
         None => status,
     }
@@ -94,11 +87,7 @@ fn describe_failure(output: &Output) -> String {
 
 /// Writes the input, and returns the exit status with stdout and stderr. No call blocks beyond the
 /// deadline: a descendant that has left the process group survives a kill with the pipes open.
-fn communicate(
-    child: &mut Child,
-    mut input: &[u8],
-    deadline: Instant,
-) -> io::Result<(ExitStatus, [Vec<u8>; 2])> {
+fn communicate(child: &mut Child, mut input: &[u8], deadline: Instant) -> io::Result<Output> {
     let mut stdin = nonblocking(child.stdin.take())?;
     let mut pipes = [
         nonblocking(child.stdout.take())?,
@@ -106,18 +95,33 @@ fn communicate(
     ];
     let mut outputs = [Vec::new(), Vec::new()];
     loop {
-        stdin.take_if(|pipe| write(pipe, &mut input));
-        for (pipe, text) in pipes.iter_mut().zip(&mut outputs) {
-            pipe.take_if(|pipe| read(pipe, text));
+        if let Some(pipe) = &mut stdin {
+            let is_done = write(pipe, &mut input);
+            if is_done {
+                stdin = None;
+            }
         }
-        if outputs[0].len() as u64 > OUTPUT_BYTES_MAX {
+        for (slot, text) in pipes.iter_mut().zip(&mut outputs) {
+            let Some(pipe) = slot else { continue };
+            let is_done = read(pipe, text);
+            if is_done {
+                *slot = None;
+            }
+        }
+        let [stdout, _] = &outputs;
+        if stdout.len() as u64 > OUTPUT_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
 
         let mut remaining = deadline.saturating_duration_since(Instant::now());
         if pipes.iter().all(Option::is_none) {
             if let Some(status) = child.try_wait()? {
-                return Ok((status, outputs));
+                let [stdout, stderr] = outputs;
+                return Ok(Output {
+                    status,
+                    stdout,
+                    stderr,
+                });
             }
             remaining = remaining.min(EXIT_POLL_INTERVAL);
         }
@@ -131,10 +135,8 @@ fn communicate(
             .map(|pipe| PollFd::new(pipe, PollFlags::IN));
         let writable = stdin.iter().map(|pipe| PollFd::new(pipe, PollFlags::OUT));
         let mut awaited: Vec<_> = readable.chain(writable).collect();
-        match poll(
-            &mut awaited,
-            Some(&Timespec::try_from(remaining).map_err(io::Error::other)?),
-        ) {
+        let timeout = Timespec::try_from(remaining).map_err(io::Error::other)?;
+        match poll(&mut awaited, Some(&timeout)) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),
         }
@@ -142,9 +144,10 @@ fn communicate(
 }
 
 fn nonblocking(pipe: Option<impl Into<OwnedFd>>) -> io::Result<Option<File>> {
-    let pipe: Option<OwnedFd> = pipe.map(Into::into);
-    pipe.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
-    Ok(pipe.map(File::from))
+    let Some(pipe) = pipe else { return Ok(None) };
+    let descriptor: OwnedFd = pipe.into();
+    ioctl_fionbio(&descriptor, true)?;
+    Ok(Some(File::from(descriptor)))
 }
 
 /// Writes as much as fits, and returns whether the pipe can be closed.

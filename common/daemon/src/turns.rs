@@ -1,4 +1,4 @@
-//! A limit on how many threads do something at once, at which namespaces take turns.
+//! A semaphore that is fair between namespaces: waiting namespaces get their turns round-robin.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{SyncSender, sync_channel};

@@ -30,10 +30,10 @@ fn name_in_directory_service() -> Option<String> {
         .env_clear()
         .output()
         .ok()?;
-    output
-        .status
-        .success()
-        .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    if !output.status.success() {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// This user as the submitter of a run.

@@ -25,7 +25,7 @@ use crate::health::Health;
 const DURATION_BUCKETS: [f64; 13] = [
     0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0,
 ];
-/// The buckets of those whose names end with `_wait_seconds`.
+/// The buckets of histograms whose names end with `_wait_seconds`.
 const WAIT_BUCKETS: [f64; 10] = [
     0.01, 0.1, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 14_400.0,
 ];
@@ -106,22 +106,23 @@ async fn readiness(State(endpoints): State<Arc<Endpoints>>) -> (StatusCode, Stri
 }
 
 async fn metrics(State(endpoints): State<Arc<Endpoints>>) -> Response {
-    let render = move || {
-        let Endpoints {
-            health,
-            recorder,
-            collect,
-        } = &*endpoints;
-        let mut gauges = Gauges::default();
-        gauges.process(health.daemon(), recorder.started_at);
-        gauges.health(health.daemon(), &health.report(clock::boot()));
-        collect(&mut gauges);
-        gauges.into_text() + &recorder.handle.render()
-    };
-    match tokio::task::spawn_blocking(render).await {
+    match tokio::task::spawn_blocking(move || render_metrics(&endpoints)).await {
         Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
+}
+
+fn render_metrics(endpoints: &Endpoints) -> String {
+    let Endpoints {
+        health,
+        recorder,
+        collect,
+    } = endpoints;
+    let mut gauges = Gauges::default();
+    gauges.process(health.daemon(), recorder.started_at);
+    gauges.health(health.daemon(), &health.report(clock::boot()));
+    collect(&mut gauges);
+    gauges.into_text() + &recorder.handle.render()
 }
 
 /// Serves the routes over plain HTTP, for a daemon that has no other server.

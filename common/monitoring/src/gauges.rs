@@ -42,21 +42,18 @@ impl Gauges {
 
     /// The values of labels may come from users. Empty ones are left out.
     pub fn sample(&mut self, labels: &[(&str, &str)], value: f64) {
+        let labels: Vec<String> = labels
+            .iter()
+            .filter(|(_, text)| !text.is_empty())
+            .map(|(name, text)| format!("{name}=\"{}\"", escape_label_value(text)))
+            .collect();
+
         self.text += self.name;
-        let mut separator = '{';
-        for (name, value) in labels.iter().filter(|(_, value)| !value.is_empty()) {
-            self.text.push(std::mem::replace(&mut separator, ','));
-            self.text.extend([name, "=\""]);
-            for character in value.chars() {
-                match character {
-                    '\\' | '"' => self.text.extend(['\\', character]),
-                    '\n' => self.text += "\\n",
-                    _ => self.text.push(character),
-                }
-            }
-            self.text.push('"');
+        if !labels.is_empty() {
+            self.text.push('{');
+            self.text += &labels.join(",");
+            self.text.push('}');
         }
-        self.text.extend((separator == ',').then_some('}'));
         self.text += &format!(" {value}\n");
     }
 
@@ -116,22 +113,33 @@ impl Gauges {
             .current
             .map(|limit| limit as f64);
         self.set("process_max_fds", "Limit on open file descriptors", limit);
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let memory = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kilobytes = memory.and_then(|text| text.split_whitespace().next()?.parse::<f64>().ok());
-        let bytes = kilobytes.map(|kilobytes| kilobytes * 1_024.0);
         self.set(
             "process_resident_memory_bytes",
             "Resident memory size",
-            bytes,
+            resident_memory_bytes(),
         );
 
-        // A counter, but one that the kernel keeps.
+        // The kernel keeps this counter, so it is read at each scrape, like a gauge.
         let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
         self.name = "process_cpu_seconds_total";
         self.text += &format!("# HELP {0} CPU time\n# TYPE {0} counter\n", self.name);
         self.sample(&[], cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9);
     }
+}
+
+fn escape_label_value(text: &str) -> String {
+    text.replace('\\', "\\\\")
+        .replace('"', "\\\"")
+        .replace('\n', "\\n")
+}
+
+fn resident_memory_bytes() -> Option<f64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let size = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kilobytes: f64 = size.split_whitespace().next()?.parse().ok()?;
+    Some(kilobytes * 1_024.0)
 }
 
 #[cfg(test)]

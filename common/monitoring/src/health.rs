@@ -9,7 +9,7 @@ use dagmar_common::time::{BootTime, Span};
 
 /// Results of this age no longer count: the loop that produces them is stuck.
 const RESULT_AGE_MAX: Span = Span::from_secs(15);
-/// A daemon that has just started has yet to find the others, which is not worth a warning.
+/// Failures are not logged for this long after the start, while the daemon finds its cluster.
 const STARTUP_GRACE: Span = Span::from_secs(3);
 
 const RESPONSIVE: Check = Check::required("responsive", "the daemon is starting, or is stuck");
@@ -152,9 +152,9 @@ impl Health {
                 if message != previous.get(result.check.name) {
                     changes.push(result.clone());
                 }
-                state
-                    .logged
-                    .extend(message.map(|message| (result.check.name, message.clone())));
+                if let Some(message) = message {
+                    state.logged.insert(result.check.name, message.clone());
+                }
             }
         }
 

@@ -104,7 +104,7 @@ impl RunContext {
         if size > RUN_CONTEXT_BYTES_MAX {
             return Err(InvalidContext::TooLarge(size));
         }
-        for (field, text) in [
+        let names = [
             ("client", &self.client),
             ("client_host", &self.client_host),
             ("project", &self.project),
@@ -112,7 +112,8 @@ impl RunContext {
             ("pipeline_file", &self.pipeline_file),
             ("parameters_file", &self.parameters_file),
             ("configuration_file", &self.configuration_file),
-        ] {
+        ];
+        for (field, text) in names {
             if text.len() > RUN_CONTEXT_NAME_BYTES_MAX {
                 return Err(InvalidContext::TooLong(field));
             }
@@ -126,7 +127,7 @@ impl RunContext {
             self.notifier.is_none() || self.notifier_address().is_some(),
         )?;
 
-        // The outbox of alerts keeps a copy.
+        // The outbox of alerts keeps a copy of the notifier, so it must be small.
         let notifier_size = self
             .notifier
             .as_ref()
@@ -139,10 +140,11 @@ impl RunContext {
             "tracker.target",
             self.tracker.is_none() || self.tracker_address().is_some(),
         )?;
-        for (field, store) in [
+        let stores = [
             ("run_log_store.target", &self.run_log_store),
             ("catalog.target", &self.catalog),
-        ] {
+        ];
+        for (field, store) in stores {
             let target = store.as_ref().and_then(|store| store.target.as_ref());
             require(field, target.is_none_or(|target| target.address.is_some()))?;
         }
@@ -169,15 +171,11 @@ impl RunContext {
         for replaced in &self.replaced_snapshots {
             require("replaced_snapshots", replaced.until.is_some())?;
         }
-        for checkpoint in self
-            .transfer
-            .iter()
-            .flat_map(|transfer| &transfer.checkpoints)
-        {
-            require(
-                "transfer.checkpoints",
-                checkpoint.key.is_some() && checkpoint.tree.is_some(),
-            )?;
+        if let Some(transfer) = &self.transfer {
+            for checkpoint in &transfer.checkpoints {
+                let is_complete = checkpoint.key.is_some() && checkpoint.tree.is_some();
+                require("transfer.checkpoints", is_complete)?;
+            }
         }
         Ok(())
     }
@@ -210,7 +208,7 @@ impl RunContext {
     }
 
     /// The files that only define the pipeline, so that their changes show in its steps. A program
-    /// also has the code of steps.
+    /// is left out, because it also holds the code of steps.
     pub fn definition_files(&self) -> impl Iterator<Item = &String> {
         let main = Some(&self.pipeline_file).filter(|file| !file.ends_with(".py"));
         self.nested_files.keys().chain(main)
@@ -269,10 +267,17 @@ impl RunContext {
 
     /// The snapshot of an attempt of the step at a dot path. None as its start stands for now.
     pub fn snapshot_at(&self, path: &str, started_at: Option<WallTime>) -> Option<Digest> {
-        let mut replaced = self.replaced_snapshots.iter();
-        let replaced = started_at.and_then(|at| replaced.find(|earlier| earlier.until >= Some(at)));
-        let pinned = self.step_snapshots.get(path).copied();
-        pinned.or_else(|| replaced.map_or(self.snapshot(), |replaced| replaced.snapshot))
+        if let Some(pinned) = self.step_snapshots.get(path) {
+            return Some(*pinned);
+        }
+        if let Some(started_at) = started_at {
+            for replaced in &self.replaced_snapshots {
+                if replaced.until.is_some_and(|until| until >= started_at) {
+                    return replaced.snapshot;
+                }
+            }
+        }
+        self.snapshot()
     }
 
     /// The commit from which a snapshot was taken, regardless of later changes of the working tree.

@@ -81,9 +81,10 @@ impl Message for WallTime {
             2 => encoding::int32::merge(wire_type, &mut nanos, buf, context)?,
             _ => return encoding::skip_field(wire_type, tag, buf, context),
         }
-        let micros = seconds.checked_mul(MICROS_PER_SECOND);
-        let micros = micros.and_then(|base| base.checked_add((nanos / NANOS_PER_MICRO).into()));
-        self.0 = micros.ok_or_else(|| invalid("the timestamp is out of range"))?;
+        self.0 = seconds
+            .checked_mul(MICROS_PER_SECOND)
+            .and_then(|micros| micros.checked_add((nanos / NANOS_PER_MICRO).into()))
+            .ok_or_else(|| invalid("the timestamp is out of range"))?;
         Ok(())
     }
 

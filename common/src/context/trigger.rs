@@ -22,10 +22,10 @@ impl TriggerKind {
 impl RunContext {
     /// The events that started the run, such as `schedule at 2026-12-02T01:00:00Z`.
     pub fn describe_trigger(&self) -> Vec<String> {
-        let time = self
-            .scheduled_time
-            .map(|time| format!("schedule at {}", time.rfc3339_seconds()));
-        let mut events = Vec::from_iter(time);
+        let mut events = Vec::new();
+        if let Some(time) = self.scheduled_time {
+            events.push(format!("schedule at {}", time.rfc3339_seconds()));
+        }
         let Some(deployment) = &self.deployment else {
             return events;
         };
@@ -41,27 +41,19 @@ impl RunContext {
             _ => events.push(format!("success of {runs}")),
         }
 
-        let parent = deployment.parent.iter();
-        events.extend(parent.map(|parent| {
-            format!(
-                "step {} of {}",
-                crate::step_path::format_step_path(&parent.step),
-                parent.run_id
-            )
-        }));
-        events.extend(
-            deployment
-                .object
-                .iter()
-                .map(|url| format!("new object {url}")),
-        );
-        events.extend(deployment.backfill.map(|id| format!("backfill {id}")));
-        events.extend(
-            deployment
-                .idempotency_key
-                .iter()
-                .map(|key| format!("idempotency key {key}")),
-        );
+        if let Some(parent) = &deployment.parent {
+            let step = crate::step_path::format_step_path(&parent.step);
+            events.push(format!("step {step} of {}", parent.run_id));
+        }
+        if let Some(url) = &deployment.object {
+            events.push(format!("new object {url}"));
+        }
+        if let Some(id) = deployment.backfill {
+            events.push(format!("backfill {id}"));
+        }
+        if let Some(key) = &deployment.idempotency_key {
+            events.push(format!("idempotency key {key}"));
+        }
         events
     }
 
@@ -81,8 +73,8 @@ impl RunContext {
             })
         });
         let partition = self.partition.as_ref().map(|partition| {
-            let [start, end] =
-                [partition.start_time, partition.end_time].map(|at| Some(at?.rfc3339_seconds()));
+            let start = partition.start_time.map(|time| time.rfc3339_seconds());
+            let end = partition.end_time.map(|time| time.rfc3339_seconds());
             json!({ "key": partition.key, "start": start, "end": end })
         });
         let time = self

@@ -85,7 +85,8 @@ impl StepArgument {
         }
     }
 
-    /// The state shares a value that has several names, but every message and file repeats it.
+    /// Resolves all entries of `with`. A value counts towards the size limit once for each name:
+    /// the state shares it, but every message and file repeats it.
     pub fn resolve_all(arguments: &[Self], scope: ValueLookup<'_>) -> Result<ValueView, BindError> {
         let mut view = ValueView::default();
         let mut bytes = 0;
@@ -140,8 +141,8 @@ impl Task {
         let arguments = self
             .arguments
             .as_deref()
-            .map(|all| StepArgument::resolve_all(all, scope));
-        let arguments = arguments.transpose()?;
+            .map(|all| StepArgument::resolve_all(all, scope))
+            .transpose()?;
         if self.templates().all(Template::is_plain) {
             return Ok(BoundTask {
                 task: Arc::clone(self),
@@ -149,11 +150,11 @@ impl Task {
             });
         }
 
-        let values = |name: &str| match arguments.as_ref().and_then(|view| view.get(name)) {
+        let lookup = |name: &str| match arguments.as_ref().and_then(|view| view.get(name)) {
             Some((_, value)) => Some(value.clone()),
             None => scope(name),
         };
-        let values = TemplateValues::new(&values);
+        let values = TemplateValues::new(&lookup);
         let mut task = Task::clone(self);
         let mut budget = SUBSTITUTED_BYTES_MAX;
         let patterns = task.catalog.get.iter_mut().chain(&mut task.catalog.put);
@@ -200,11 +201,12 @@ impl Task {
     pub fn recorded_input_patterns(&self, recorded: ValueLookup<'_>) -> Vec<String> {
         let recorded = &TemplateValues::new(recorded);
         let patterns = self.catalog.get.iter().chain(&self.catalog.requested);
-        let patterns = patterns.filter_map(|text| match Template(text) {
-            template if template.is_plain() => Some(text.clone()),
-            template => template.to_pattern(recorded).ok(),
-        });
-        patterns.collect()
+        patterns
+            .filter_map(|text| match Template(text) {
+                template if template.is_plain() => Some(text.clone()),
+                template => template.to_pattern(recorded).ok(),
+            })
+            .collect()
     }
 
     /// The texts that can have placeholders.

@@ -12,16 +12,11 @@ pub struct Backoff {
 impl Backoff {
     /// The wait after `failed_attempts` failures (at least 1).
     pub fn delay_after(&self, failed_attempts: u32) -> Span {
-        let doubled = self
-            .initial
-            .0
-            .checked_shl(failed_attempts.saturating_sub(1))
-            .unwrap_or(u64::MAX);
-        let doubled = if doubled >> failed_attempts.saturating_sub(1).min(63) == self.initial.0 {
-            doubled
-        } else {
-            u64::MAX
+        let doublings = failed_attempts.saturating_sub(1);
+        let delay = match 2_u64.checked_pow(doublings) {
+            Some(factor) => self.initial.0.saturating_mul(factor),
+            None => u64::MAX,
         };
-        Span(doubled.min(self.max.0))
+        Span(delay.min(self.max.0))
     }
 }

@@ -62,7 +62,8 @@ impl Section {
             }
         }
         let mut ranking = Ranking::new(self.kinds.len());
-        ranking.advance(self, &self.incoming, &mut { u64::MAX });
+        let mut unlimited_budget = u64::MAX;
+        ranking.advance(self, &self.incoming, &mut unlimited_budget);
         self.ranks = ranking.ranks;
     }
 }

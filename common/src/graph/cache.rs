@@ -6,7 +6,7 @@ use super::Graph;
 use crate::limits::{IGNORED_VARIABLE_BYTES_MAX, IGNORED_VARIABLES_MAX, TIME_LIMIT_MAX};
 use crate::time::Span;
 
-/// `cache: true` is the default value.
+/// The options of `cache`. `cache: true` stands for `CachePolicy::default()`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct CachePolicy {
     /// Sorted. Environment variables that are left out of the key; `*` matches any text.

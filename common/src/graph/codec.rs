@@ -74,8 +74,7 @@ fn pin_from_wire(pin: wire::PythonPin) -> PythonPin {
     let packages = pin
         .packages
         .iter()
-        .map(|line| line.split_once("==").unwrap_or((line, "")));
-    let packages = packages
+        .map(|line| line.split_once("==").unwrap_or((line, "")))
         .map(|(name, version)| (name.to_owned(), version.to_owned()))
         .collect();
     PythonPin {
@@ -91,6 +90,11 @@ pub(super) fn plugin_from_wire(text: String) -> Result<Plugin, DecodeError> {
 
 pub(super) fn malformed(message: &str) -> DecodeError {
     DecodeError::Malformed(message.to_owned())
+}
+
+/// Reads an optional text, which is empty on the wire if it is absent.
+fn non_empty(text: String) -> Option<String> {
+    if text.is_empty() { None } else { Some(text) }
 }
 
 fn to_wire(graph: &Graph) -> wire::Graph {
@@ -118,24 +122,22 @@ fn to_wire(graph: &Graph) -> wire::Graph {
 
 fn section_to_wire(section: &Section) -> wire::Section {
     let mut references = Vec::new();
-    let kinds = section.kinds.iter().map(|kind| match *kind {
-        NodeKind::Task(task) => {
-            references.push(task.0);
-            wire::NodeKind::Task as u8
+    let mut kinds = Vec::with_capacity(section.kinds.len());
+    for kind in &section.kinds {
+        let (wire_kind, reference) = match *kind {
+            NodeKind::Task(task) => (wire::NodeKind::Task, Some(task.0)),
+            NodeKind::Composite(composite) => (wire::NodeKind::Composite, Some(composite.0)),
+            NodeKind::Wait(wait) => (wire::NodeKind::Wait, Some(wait.0)),
+            NodeKind::Stub => (wire::NodeKind::Stub, None),
+            NodeKind::Success => (wire::NodeKind::Success, None),
+            NodeKind::Fail => (wire::NodeKind::Fail, None),
+        };
+        kinds.push(wire_kind as u8);
+        if let Some(reference) = reference {
+            references.push(reference);
         }
-        NodeKind::Composite(composite) => {
-            references.push(composite.0);
-            wire::NodeKind::Composite as u8
-        }
-        NodeKind::Wait(wait) => {
-            references.push(wait.0);
-            wire::NodeKind::Wait as u8
-        }
-        NodeKind::Stub => wire::NodeKind::Stub as u8,
-        NodeKind::Success => wire::NodeKind::Success as u8,
-        NodeKind::Fail => wire::NodeKind::Fail as u8,
-    });
-    let kinds = kinds.collect();
+    }
+
     wire::Section {
         names: section.names.clone(),
         name_lengths: lengths(&section.name_ends),
@@ -151,9 +153,12 @@ fn section_to_wire(section: &Section) -> wire::Section {
 /// Converts end offsets to lengths, which take one byte each where offsets take four.
 fn lengths(ends: &[u32]) -> Vec<u32> {
     let mut previous_end = 0;
-    ends.iter()
-        .map(|end| end - std::mem::replace(&mut previous_end, *end))
-        .collect()
+    let mut lengths = Vec::with_capacity(ends.len());
+    for &end in ends {
+        lengths.push(end - previous_end);
+        previous_end = end;
+    }
+    lengths
 }
 
 /// The canonical bytes of one task.
@@ -168,19 +173,15 @@ pub fn decode_task(bytes: &[u8]) -> Result<Task, DecodeError> {
 
 /// The declared types, for workers.
 pub fn encode_kinds(kinds: &ParameterKinds) -> Vec<u8> {
-    let parameter = |(name, kind): (&String, &ParameterKind)| {
-        let name = name.clone();
-        let kind = *kind;
-        parameter_to_wire(&Parameter {
-            name,
-            kind,
+    let mut parameters = Vec::new();
+    for (name, kind) in kinds.iter() {
+        parameters.push(parameter_to_wire(&Parameter {
+            name: name.clone(),
+            kind: *kind,
             ..Parameter::default()
-        })
-    };
-    wire::DeclaredTypes {
-        parameters: kinds.iter().map(parameter).collect(),
+        }));
     }
-    .encode_to_vec()
+    wire::DeclaredTypes { parameters }.encode_to_vec()
 }
 
 pub fn decode_kinds(bytes: &[u8]) -> Result<ParameterKinds, DecodeError> {
@@ -215,10 +216,10 @@ pub fn decode_settings(graph: &[u8]) -> Result<super::PipelineSettings, DecodeEr
         settings: Option<wire::PipelineSettings>,
     }
     let message = GraphSettings::decode(graph).map_err(|error| malformed(&error.to_string()))?;
-    message.settings.map_or_else(
-        || Ok(Default::default()),
-        super::PipelineSettings::from_wire,
-    )
+    match message.settings {
+        Some(settings) => super::PipelineSettings::from_wire(settings),
+        None => Ok(super::PipelineSettings::default()),
+    }
 }
 
 /// Decodes only the result of a graph.
@@ -482,13 +483,13 @@ fn function_from_wire(message: Option<wire::task::Function>) -> Result<Function,
             path: notebook.path,
             output_path: notebook.output_path,
             output_tag: notebook.output_tag,
-            interpreter: Some(notebook.interpreter).filter(|path| !path.is_empty()),
+            interpreter: non_empty(notebook.interpreter),
             import_as: notebook.import_as,
             conversion: ValueConversion::from_key(notebook.convert_values),
         })),
         Some(Wire::Python(function)) => Function::Process(TaskCommand::Python(PythonFunction {
             path: function.path,
-            interpreter: Some(function.interpreter).filter(|path| !path.is_empty()),
+            interpreter: non_empty(function.interpreter),
             import_as: function.import_as,
             is_reducer: function.is_reducer,
             cold_start: function.cold_start,
@@ -523,13 +524,14 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
     let Some(resources) = message.resources else {
         return Err(malformed("a task is missing its resources"));
     };
-    let arguments = message
-        .arguments
-        .map(|arguments| arguments.entries.into_iter().map(argument_from_wire));
+    let arguments = match message.arguments {
+        Some(arguments) => Some(arguments_from_wire(arguments.entries)?),
+        None => None,
+    };
 
     Ok(Task {
         function,
-        arguments: arguments.map(Iterator::collect).transpose()?,
+        arguments,
         max_attempts: message.max_attempts,
         retry_on: message.retry_on,
         backoff: message.backoff.map(|backoff| Backoff {
@@ -557,16 +559,16 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             exclusive: message.exclusive,
             at_most_once: message.at_most_once,
         },
-        mutex: Some(message.mutex).filter(|name| !name.is_empty()),
-        pool: Some(message.pool).filter(|name| !name.is_empty()),
+        mutex: non_empty(message.mutex),
+        pool: non_empty(message.pool),
         environment: TaskEnvironment {
             env: message
                 .env
                 .into_iter()
                 .map(|entry| (entry.name, entry.value))
                 .collect(),
-            working_dir: Some(message.working_dir).filter(|path| !path.is_empty()),
-            container: Some(message.container).filter(|image| !image.is_empty()),
+            working_dir: non_empty(message.working_dir),
+            container: non_empty(message.container),
             executor: message.executor.map(plugin_from_wire).transpose()?,
             python: message.python_environment.map(python_environment_from_wire),
         },
@@ -575,9 +577,10 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             .into_iter()
             .map(return_from_wire)
             .collect::<Result<_, _>>()?,
-        catalog: message
-            .catalog
-            .map_or_else(|| Ok(Catalog::default()), catalog_from_wire)?,
+        catalog: match message.catalog {
+            Some(catalog) => catalog_from_wire(catalog)?,
+            None => Catalog::default(),
+        },
         secrets: message
             .secrets
             .map(secrets::from_wire)
@@ -775,6 +778,11 @@ fn allowance_to_wire(allowance: FailureAllowance) -> wire::FailureAllowance {
     wire::FailureAllowance { max, failures_as }
 }
 
+fn allowance_from_wire(message: wire::FailureAllowance) -> FailureAllowance {
+    let wire::FailureAllowance { max, failures_as } = message;
+    FailureAllowance { max, failures_as }
+}
+
 fn cache_to_wire(cache: &CachePolicy) -> wire::CachePolicy {
     wire::CachePolicy {
         ignore_env: cache.ignored_variables.clone(),
@@ -801,11 +809,7 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
         },
         Some(Mode::Nested(nested)) => CompositeMode::Nested {
             body: SectionNo(nested.body),
-            arguments: nested
-                .arguments
-                .into_iter()
-                .map(argument_from_wire)
-                .collect::<Result<_, _>>()?,
+            arguments: arguments_from_wire(nested.arguments)?,
         },
         Some(Mode::Dynamic(dynamic)) => CompositeMode::Dynamic {
             parameter: dynamic.parameter,
@@ -823,11 +827,7 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
                 let secrets = dynamic.secrets.map(secrets::from_wire).transpose()?;
                 secrets.unwrap_or_default().source
             },
-            arguments: dynamic
-                .arguments
-                .into_iter()
-                .map(argument_from_wire)
-                .collect::<Result<_, _>>()?,
+            arguments: arguments_from_wire(dynamic.arguments)?,
             sections: dynamic
                 .sections
                 .iter()
@@ -862,7 +862,7 @@ fn map_from_wire(map: wire::Map) -> Result<CompositeMode, DecodeError> {
         ItemSource::Matrix(dimensions.collect::<Result<_, _>>()?)
     };
 
-    let iterate_as = Some(map.iterate_as).filter(|name| !name.is_empty());
+    let iterate_as = non_empty(map.iterate_as);
     Ok(CompositeMode::Map {
         body: SectionNo(map.body),
         items: MapItems {
@@ -874,11 +874,7 @@ fn map_from_wire(map: wire::Map) -> Result<CompositeMode, DecodeError> {
         index_as: map.index_as,
         max_parallel: map.max_parallel,
         reducer: map.reducer.map(SectionNo),
-        allowance: map
-            .allowance
-            .map(
-                |wire::FailureAllowance { max, failures_as }| FailureAllowance { max, failures_as },
-            ),
+        allowance: map.allowance.map(allowance_from_wire),
     })
 }
 
@@ -913,19 +909,23 @@ fn dimension_from_wire(message: wire::Dimension) -> Result<Dimension, DecodeErro
 }
 
 fn branches_to_wire(branches: &[Branch]) -> Vec<wire::Branch> {
-    let branch = |branch: &Branch| wire::Branch {
-        name: branch.name.clone(),
-        body: branch.body.0,
-    };
-    branches.iter().map(branch).collect()
+    branches
+        .iter()
+        .map(|branch| wire::Branch {
+            name: branch.name.clone(),
+            body: branch.body.0,
+        })
+        .collect()
 }
 
 fn branches_from_wire(branches: Vec<wire::Branch>) -> Vec<Branch> {
-    let branch = |branch: wire::Branch| Branch {
-        name: branch.name,
-        body: SectionNo(branch.body),
-    };
-    branches.into_iter().map(branch).collect()
+    branches
+        .into_iter()
+        .map(|branch| Branch {
+            name: branch.name,
+            body: SectionNo(branch.body),
+        })
+        .collect()
 }
 
 fn dynamic_section_to_wire(section: &DynamicSection) -> wire::DynamicSection {
@@ -938,8 +938,11 @@ fn dynamic_section_to_wire(section: &DynamicSection) -> wire::DynamicSection {
 fn dynamic_section_from_wire(
     message: &wire::DynamicSection,
 ) -> Result<DynamicSection, DecodeError> {
-    let source = message.source_digest.as_slice().try_into();
-    let source = source.map_err(|_| malformed("a generated section has no digest"))?;
+    let source = message
+        .source_digest
+        .as_slice()
+        .try_into()
+        .map_err(|_| malformed("a generated section has no digest"))?;
     Ok(DynamicSection {
         source_digest: Digest(source),
         body: SectionNo(message.body),
@@ -958,7 +961,13 @@ pub(super) fn argument_to_wire(argument: &StepArgument) -> wire::Argument {
     }
 }
 
-pub(super) fn argument_from_wire(message: wire::Argument) -> Result<StepArgument, DecodeError> {
+pub(super) fn arguments_from_wire(
+    entries: Vec<wire::Argument>,
+) -> Result<Vec<StepArgument>, DecodeError> {
+    entries.into_iter().map(argument_from_wire).collect()
+}
+
+fn argument_from_wire(message: wire::Argument) -> Result<StepArgument, DecodeError> {
     use wire::argument::Source;
     let name = message.name;
     match message.source {

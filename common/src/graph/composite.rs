@@ -231,10 +231,10 @@ impl Composite {
                 index.map(|index| index as u32)
             }
         };
-        frame
-            .map(|frame| (frame, self.body(frame)))
-            .into_iter()
-            .collect()
+        match frame {
+            Some(frame) => vec![(frame, self.body(frame))],
+            None => Vec::new(),
+        }
     }
 
     /// The frame of the section that was compiled from this value.

@@ -42,13 +42,21 @@ impl Graph {
         index.ok().map(|index| &self.conditions[index])
     }
 
+    pub(super) fn is_finalizer(&self, section: SectionNo, node: NodeNo) -> bool {
+        self.condition(section, node)
+            .is_some_and(|condition| condition.finalizer.is_some())
+    }
+
+    /// Whether a node is a finalizer that waits for all regular steps of its section.
+    pub(crate) fn ends_section(&self, section: SectionNo, node: NodeNo) -> bool {
+        self.condition(section, node)
+            .is_some_and(|condition| condition.ends_section)
+    }
+
     pub(super) fn verify_conditions(&self) -> Result<(), VerifyError> {
         let violation = |index: usize, rule| Err(VerifyError::Condition { index, rule });
         for (index, condition) in self.conditions.iter().enumerate() {
-            let previous = index
-                .checked_sub(1)
-                .map(|previous| self.conditions[previous].sort_key());
-            if previous.is_some_and(|previous| previous >= condition.sort_key()) {
+            if index > 0 && self.conditions[index - 1].sort_key() >= condition.sort_key() {
                 return violation(index, "is out of order");
             }
 
@@ -60,8 +68,9 @@ impl Graph {
                 return violation(index, "belongs to a terminal");
             }
 
-            let length = condition.when.as_ref().map_or(1, String::len);
-            if !(1..=CONDITION_BYTES_MAX).contains(&length) {
+            if let Some(when) = &condition.when
+                && !(1..=CONDITION_BYTES_MAX).contains(&when.len())
+            {
                 return violation(index, "is empty or too long");
             }
             let is_approval = matches!(section.kind(condition.node), NodeKind::Wait(wait) if self.wait(wait).is_approval());
@@ -69,9 +78,8 @@ impl Graph {
                 return violation(index, "makes an approval a finalizer");
             }
 
-            let exists = |name: &NodeNo| name.0 < section.len();
-            if !condition.referenced_steps.is_sorted_by(|a, b| a < b)
-                || !condition.referenced_steps.iter().all(exists)
+            let steps = &condition.referenced_steps;
+            if !steps.is_sorted_by(|a, b| a < b) || steps.iter().any(|step| step.0 >= section.len())
             {
                 return violation(index, "refers to unknown or duplicate steps");
             }
@@ -93,17 +101,12 @@ impl Graph {
                 continue;
             }
 
-            let is_finalizer = |node| {
-                let condition = self.condition(condition.section, node);
-                condition.is_some_and(|condition| condition.finalizer.is_some())
-            };
-            let is_allowed = |(kind, target): (EdgeKind, NodeNo)| match kind {
+            let edges = section.edges(condition.node);
+            let has_valid_edges = edges.iter().all(|(kind, target)| match kind {
                 EdgeKind::Next | EdgeKind::OnFailure => section.kind(target).is_terminal(),
-                EdgeKind::Needs | EdgeKind::State => is_finalizer(target),
-            };
-            if !section.is_head(condition.node)
-                || !section.edges(condition.node).iter().all(is_allowed)
-            {
+                EdgeKind::Needs | EdgeKind::State => self.is_finalizer(condition.section, target),
+            });
+            if !section.is_head(condition.node) || !has_valid_edges {
                 let rule = "belongs to a finalizer that is linked to regular steps";
                 return Err(VerifyError::Condition { index, rule });
             }

@@ -1,12 +1,11 @@
 //! Streaming decoder of a graph: canonical bytes in chunks, each converted to rows at once.
 
-use std::ops::Range;
-
 use prost::Message;
 use sha2::Digest as _;
 
 use super::codec::{self, DecodeError, composite_from_wire, malformed, wire};
 use super::condition::condition_from_wire;
+use super::field_numbers::{column, graph_field};
 use super::meter::Meter;
 use super::required_level::RequiredLevel;
 use super::{EdgeKind, Graph, NodeKind, Section, StepDescription, Task};
@@ -98,9 +97,7 @@ impl StreamingDecoder {
             };
 
             used += consumed;
-            let is_complete =
-                |open: &mut OpenSection| open.remaining == 0 && open.column_remaining == 0;
-            if let Some(open) = self.section.take_if(is_complete) {
+            if let Some(open) = self.section.take_if(|open| open.is_complete()) {
                 self.graph.sections.push(open.finish()?);
             }
             if consumed == 0 {
@@ -116,21 +113,19 @@ impl StreamingDecoder {
         };
         let field = tag >> 3;
         let is_first = self.field == 0;
-        if is_first && tag != (1 << 3 | VARINT) {
+        if is_first && tag != (graph_field::VERSION << 3 | VARINT) {
             return Err(malformed("the version is missing"));
         }
 
-        let repeats = matches!(field, 4..=7 | 10..=12);
-        if field > 14 || field < self.field || (field == self.field && !repeats) {
+        let is_duplicate = field == self.field && !graph_field::is_repeated(field);
+        if field > graph_field::LAST || field < self.field || is_duplicate {
             return Err(DecodeError::NotCanonical);
         }
-        if tag & 7
-            != if matches!(field, 1 | 8) {
-                VARINT
-            } else {
-                LENGTH
-            }
-        {
+        let wire_type = match field {
+            graph_field::VERSION | graph_field::TIME_LIMIT => VARINT,
+            _ => LENGTH,
+        };
+        if tag & 7 != wire_type {
             return Err(malformed("a field has the wrong type"));
         }
 
@@ -139,13 +134,13 @@ impl StreamingDecoder {
         };
         used += length;
         match field {
-            1 if value != u64::from(codec::VERSION) => {
+            graph_field::VERSION if value != u64::from(codec::VERSION) => {
                 let found = u32::try_from(value).unwrap_or(u32::MAX);
                 return Err(DecodeError::Newer { found });
             }
-            1 => {}
-            8 => self.graph.time_limit = Some(Span(value)),
-            7 => {
+            graph_field::VERSION => {}
+            graph_field::TIME_LIMIT => self.graph.time_limit = Some(Span(value)),
+            graph_field::SECTIONS => {
                 self.meter.add_section()?;
                 self.section = Some(OpenSection::new(value));
             }
@@ -164,46 +159,42 @@ impl StreamingDecoder {
     }
 
     fn read_table_row(&mut self, field: u64, body: &[u8]) -> Result<(), DecodeError> {
-        let text = || match std::str::from_utf8(body) {
-            Ok("") => Err(DecodeError::NotCanonical),
-            Ok(text) => Ok(text.to_owned()),
-            Err(_) => Err(malformed("a string is not valid UTF-8")),
-        };
-
         match field {
-            2 => self.graph.name = text()?,
-            3 => self.graph.description = text()?,
-            4 => self
-                .graph
-                .parameters
-                .push(codec::parameter_from_wire(decode_canonical(body)?)?),
-            5 => {
+            graph_field::NAME => self.graph.name = decode_text(body)?,
+            graph_field::DESCRIPTION => self.graph.description = decode_text(body)?,
+            graph_field::PARAMETERS => {
+                let parameter = codec::parameter_from_wire(decode_canonical(body)?)?;
+                self.graph.parameters.push(parameter);
+            }
+            graph_field::TASKS => {
                 let task = codec::task_from_wire(decode_canonical(body)?)?;
                 self.required_level = self.required_level.max(RequiredLevel::of_task(&task));
                 self.has_too_many_patterns |= !can_compile_patterns(&task);
                 self.graph.tasks.push(task);
             }
-            11 => self
-                .graph
-                .waits
-                .push(super::Wait::from_wire(decode_canonical(body)?)?),
-            9 if body.is_empty() => return Err(DecodeError::NotCanonical),
-            9 => {
+            graph_field::WAITS => {
+                let wait = super::Wait::from_wire(decode_canonical(body)?)?;
+                self.graph.waits.push(wait);
+            }
+            graph_field::FAIL_FAST if body.is_empty() => return Err(DecodeError::NotCanonical),
+            graph_field::FAIL_FAST => {
                 read_varint_column(body, true, |number| {
                     self.graph.fail_fast.push(SectionNo(number));
                     Ok(())
                 })?;
             }
-            10 => {
+            graph_field::CONDITIONS => {
                 let condition = condition_from_wire(decode_canonical(body)?)?;
                 self.graph.conditions.push(condition);
             }
-            12 => {
+            graph_field::STEP_DESCRIPTIONS => {
                 let description = StepDescription::from_wire(decode_canonical(body)?);
                 self.graph.step_descriptions.push(description);
             }
-            13 => self.graph.result = Some(codec::result_from_wire(text()?)?),
-            14 => {
+            graph_field::RESULT => {
+                self.graph.result = Some(codec::result_from_wire(decode_text(body)?)?)
+            }
+            graph_field::SETTINGS => {
                 self.graph.settings = super::PipelineSettings::from_wire(decode_canonical(body)?)?
             }
             _ => {
@@ -226,6 +217,10 @@ impl OpenSection {
         }
     }
 
+    fn is_complete(&self) -> bool {
+        self.remaining == 0 && self.column_remaining == 0
+    }
+
     fn begin_column(&mut self, bytes: &[u8], meter: &mut Meter) -> Result<usize, DecodeError> {
         let Some((tag, used)) = read_varint(bytes)? else {
             return Ok(0);
@@ -236,7 +231,7 @@ impl OpenSection {
 
         let field = tag >> 3;
         let used = used + length_bytes;
-        if field <= self.field || field > 8 || length == 0 {
+        if field <= self.field || field > column::LAST || length == 0 {
             return Err(DecodeError::NotCanonical);
         }
 
@@ -262,16 +257,16 @@ impl OpenSection {
         let nodes = self.rows.kinds.len();
         let rows = &mut self.rows;
         match self.field {
-            1 => rows.names.reserve_exact(capacity),
-            2 => rows.name_ends.reserve_exact(capacity),
-            3 => rows.kinds.reserve_exact(capacity),
-            5 => rows.heads.reserve_exact(capacity),
-            6 => rows.edge_ends.reserve_exact(nodes.min(capacity)),
-            7 => {
+            column::NAMES => rows.names.reserve_exact(capacity),
+            column::NAME_LENGTHS => rows.name_ends.reserve_exact(capacity),
+            column::KINDS => rows.kinds.reserve_exact(capacity),
+            column::HEADS => rows.heads.reserve_exact(capacity),
+            column::EDGE_COUNTS => rows.edge_ends.reserve_exact(nodes.min(capacity)),
+            column::TARGETS => {
                 let edges = rows.edge_ends.last().map_or(0, |edges| *edges as usize);
                 rows.targets.reserve_exact(edges.min(capacity));
             }
-            8 => rows.edge_kinds.reserve_exact(capacity),
+            column::EDGE_KINDS => rows.edge_kinds.reserve_exact(capacity),
             _ => {}
         }
     }
@@ -282,23 +277,23 @@ impl OpenSection {
         let is_complete = bytes.len() == self.column_remaining;
         let rows = &mut self.rows;
         let used = match self.field {
-            1 => {
+            column::NAMES => {
                 let text = utf8_prefix(bytes, is_complete)?;
                 rows.names.push_str(text);
                 text.len()
             }
-            2 => read_varint_column(bytes, is_complete, |length| {
+            column::NAME_LENGTHS => read_varint_column(bytes, is_complete, |length| {
                 push_end(&mut rows.name_ends, length)
             })?,
-            3 => read_byte_column(bytes, &mut rows.kinds, parse_node_kind)?,
-            4 => read_varint_column(bytes, is_complete, |number| {
+            column::KINDS => read_byte_column(bytes, &mut rows.kinds, parse_node_kind)?,
+            column::REFERENCES => read_varint_column(bytes, is_complete, |number| {
                 set_reference(rows, &mut self.next_unresolved, number)
             })?,
-            5 => read_byte_column(bytes, &mut rows.heads, parse_head_flag)?,
-            6 => read_varint_column(bytes, is_complete, |count| {
+            column::HEADS => read_byte_column(bytes, &mut rows.heads, parse_head_flag)?,
+            column::EDGE_COUNTS => read_varint_column(bytes, is_complete, |count| {
                 push_end(&mut rows.edge_ends, count)
             })?,
-            7 => read_varint_column(bytes, is_complete, |target| {
+            column::TARGETS => read_varint_column(bytes, is_complete, |target| {
                 rows.targets.push(NodeNo(target));
                 Ok(())
             })?,
@@ -316,20 +311,15 @@ impl OpenSection {
     }
 }
 
-/// The next node at or after `from` that needs a reference.
+/// Advances `from` to the next node that needs a reference, and returns its index.
 fn find_unresolved(rows: &Section, from: &mut usize) -> Option<usize> {
-    let has_reference = |kind: &NodeKind| {
-        matches!(
-            kind,
-            NodeKind::Task(_) | NodeKind::Composite(_) | NodeKind::Wait(_)
-        )
-    };
-    let Range { start, end } = *from..rows.kinds.len();
-    *from = rows.kinds[start..]
-        .iter()
-        .position(has_reference)
-        .map_or(end, |index| start + index);
-    (*from < end).then_some(*from)
+    while let Some(kind) = rows.kinds.get(*from) {
+        match kind {
+            NodeKind::Task(_) | NodeKind::Composite(_) | NodeKind::Wait(_) => return Some(*from),
+            NodeKind::Stub | NodeKind::Success | NodeKind::Fail => *from += 1,
+        }
+    }
+    None
 }
 
 fn set_reference(rows: &mut Section, from: &mut usize, number: u32) -> Result<(), DecodeError> {
@@ -453,5 +443,14 @@ fn decode_canonical<M: Message + Default>(body: &[u8]) -> Result<M, DecodeError>
         Ok(message)
     } else {
         Err(DecodeError::NotCanonical)
+    }
+}
+
+/// Decodes a string field. The canonical encoding omits an empty string.
+fn decode_text(body: &[u8]) -> Result<String, DecodeError> {
+    match std::str::from_utf8(body) {
+        Ok("") => Err(DecodeError::NotCanonical),
+        Ok(text) => Ok(text.to_owned()),
+        Err(_) => Err(malformed("a string is not valid UTF-8")),
     }
 }

@@ -56,9 +56,10 @@ impl Graph {
     /// affect its steps. Sections beyond those of `other` keep their descriptions.
     #[must_use]
     pub fn with_descriptions_of(&self, other: &Graph) -> Graph {
-        let is_beyond =
-            |description: &&StepDescription| description.section.0 as usize >= other.sections.len();
-        let kept = self.step_descriptions.iter().filter(is_beyond);
+        let kept = self
+            .step_descriptions
+            .iter()
+            .filter(|description| description.section.0 as usize >= other.sections.len());
         Graph {
             description: other.description.clone(),
             result: other.result.clone(),
@@ -78,9 +79,10 @@ impl Graph {
         for (index, description) in self.step_descriptions.iter().enumerate() {
             let violation = |rule| Err(VerifyError::StepDescription { index, rule });
             let key = description.sort_key();
-            if previous.replace(key) >= Some(key) {
+            if previous.is_some_and(|previous| previous >= key) {
                 return violation("is out of order");
             }
+            previous = Some(key);
             let section = self.sections.get(description.section.0 as usize);
             if section.is_none_or(|section| description.node.0 >= section.len()) {
                 return violation("belongs to no step");

@@ -15,17 +15,22 @@ const BUCKET_CAPACITY: usize = BUCKET_NAMES + BUCKET_NAMES / 16;
 /// does not depend on the seed.
 #[derive(Debug, Default)]
 pub(super) struct DuplicateNameFinder {
-    buckets: Vec<Vec<(u32, NodeNo)>>,
+    buckets: Vec<Vec<HashedName>>,
     compared: usize,
     first_duplicate: Option<NodeNo>,
     hasher: RandomState,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct HashedName {
+    hash: u32,
+    node: NodeNo,
+}
+
 impl DuplicateNameFinder {
     pub fn new(nodes: usize) -> Self {
-        let bucket = || Vec::with_capacity(nodes.min(BUCKET_CAPACITY));
         let buckets = (0..nodes.div_ceil(BUCKET_NAMES))
-            .map(|_| bucket())
+            .map(|_| Vec::with_capacity(nodes.min(BUCKET_CAPACITY)))
             .collect();
         DuplicateNameFinder {
             buckets,
@@ -36,7 +41,10 @@ impl DuplicateNameFinder {
     pub fn add(&mut self, section: &Section, node: NodeNo) {
         let hash = self.hasher.hash_one(section.name(node));
         let bucket = (hash >> 32) as usize % self.buckets.len();
-        self.buckets[bucket].push((hash as u32, node));
+        self.buckets[bucket].push(HashedName {
+            hash: hash as u32,
+            node,
+        });
     }
 
     /// Compares the names in the first `buckets` buckets, after all names were added.
@@ -56,19 +64,22 @@ impl DuplicateNameFinder {
     }
 }
 
-fn duplicate_in(section: &Section, mut bucket: Vec<(u32, NodeNo)>) -> Option<NodeNo> {
+fn duplicate_in(section: &Section, mut bucket: Vec<HashedName>) -> Option<NodeNo> {
     bucket.sort_unstable();
-    let same_hash = bucket.chunk_by(|a, b| a.0 == b.0);
-    let duplicates = same_hash.filter_map(|same_hash| {
-        let is_duplicate = |index: &usize| {
-            let name = section.name(same_hash[*index].1);
-            same_hash[..*index]
-                .iter()
-                .any(|(_, earlier)| section.name(*earlier) == name)
-        };
-        (1..same_hash.len())
-            .find(is_duplicate)
-            .map(|index| same_hash[index].1)
-    });
-    duplicates.min()
+    bucket
+        .chunk_by(|a, b| a.hash == b.hash)
+        .filter_map(|same_hash| first_repeated_name(section, same_hash))
+        .min()
+}
+
+/// Compares the names themselves, because different names can have the same hash.
+fn first_repeated_name(section: &Section, same_hash: &[HashedName]) -> Option<NodeNo> {
+    for (index, entry) in same_hash.iter().enumerate().skip(1) {
+        let name = section.name(entry.node);
+        let earlier = &same_hash[..index];
+        if earlier.iter().any(|other| section.name(other.node) == name) {
+            return Some(entry.node);
+        }
+    }
+    None
 }

@@ -127,7 +127,7 @@ impl Section {
             return Err(too_many("edges", edges, SECTION_EDGES_MAX));
         }
 
-        let equal = self.name_ends.len() == nodes
+        let has_equal_lengths = self.name_ends.len() == nodes
             && self.heads.len() == nodes
             && self.edge_ends.len() == nodes
             && self.edge_kinds.len() == edges
@@ -139,11 +139,13 @@ impl Section {
                 .edge_ends
                 .last()
                 .is_none_or(|end| *end as usize == edges);
-        match (equal, nodes) {
-            (false, _) => Err(VerifyError::Columns(section)),
-            (true, 0) => Err(VerifyError::Empty(section)),
-            (true, _) => Ok(()),
+        if !has_equal_lengths {
+            return Err(VerifyError::Columns(section));
         }
+        if nodes == 0 {
+            return Err(VerifyError::Empty(section));
+        }
+        Ok(())
     }
 }
 
@@ -475,17 +477,18 @@ fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str>
         python,
         executor: _,
     } = environment;
-    let is_allowed = |(name, value): &(String, String)| is_env_name(name) && !value.contains('\0');
-    if !env.iter().all(is_allowed) || !env.is_sorted_by(|one, next| one.0 < next.0) {
+    let has_valid_variables = env
+        .iter()
+        .all(|(name, value)| is_env_name(name) && !value.contains('\0'));
+    if !has_valid_variables || !env.is_sorted_by(|(name, _), (next, _)| name < next) {
         return Err("invalid variable in `env`");
     }
 
-    if env
+    let env_bytes: usize = env
         .iter()
         .map(|(name, value)| name.len() + value.len())
-        .sum::<usize>()
-        > ENV_BYTES_MAX
-    {
+        .sum();
+    if env_bytes > ENV_BYTES_MAX {
         return Err("`env` is too large");
     }
 
@@ -546,7 +549,7 @@ pub fn is_env_name(name: &str) -> bool {
 }
 
 /// True if `name` can name an image, such as `python:3.12` or `host:5000/team/tool@sha256:…`. The
-/// engine knows the exact rules.
+/// container engine checks the exact rules.
 pub fn is_image(name: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:/@".contains(c);
     let is_path = name.starts_with(['/', '.']) && name.ends_with(".sif");

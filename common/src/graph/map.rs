@@ -64,7 +64,7 @@ impl MapItems {
         }
     }
 
-    /// The parameter whose elements are the items, unless anything is done to them.
+    /// The parameter whose elements are the items. None with a matrix, `glob` or `batch`.
     pub fn plain_source(&self) -> Option<&str> {
         match self {
             MapItems {
@@ -124,39 +124,40 @@ impl MapItems {
     }
 
     pub(super) fn verify(&self) -> Result<(), &'static str> {
-        let keys = || {
-            self.dimensions()
-                .iter()
-                .map(|dimension| dimension.key.as_str())
-        };
-
-        let mut names = HashSet::new();
-        let is_scalar = |dimension: &Dimension| match &dimension.values {
-            DimensionValues::Parameter(_) => false,
-            DimensionValues::List(list) => !list.raw_json().starts_with('['),
-        };
-        if !self.source_names().chain(keys()).all(parameter::is_name) {
-            Err("invalid parameter name")
-        } else if !keys()
-            .chain(self.iterate_as.as_deref())
-            .all(|name| names.insert(name))
-        {
-            Err("a parameter is given twice")
-        } else if self.item_names().next().is_none() {
-            Err("the items have no name")
-        } else if self.dimensions().iter().any(is_scalar) {
-            Err("a value of the matrix is not a list")
-        } else if self
-            .glob
-            .as_ref()
-            .is_some_and(|glob| PathPattern::validate(glob).is_err())
-        {
-            Err("invalid glob")
-        } else if self.batch == Some(0) {
-            Err("batch is zero")
-        } else {
-            Ok(())
+        let keys = self
+            .dimensions()
+            .iter()
+            .map(|dimension| dimension.key.as_str());
+        let mut names = self.source_names().chain(keys.clone());
+        if !names.all(parameter::is_name) {
+            return Err("invalid parameter name");
         }
+        let mut seen = HashSet::new();
+        for name in keys.chain(self.iterate_as.as_deref()) {
+            if !seen.insert(name) {
+                return Err("a parameter is given twice");
+            }
+        }
+        if self.item_names().next().is_none() {
+            return Err("the items have no name");
+        }
+
+        for dimension in self.dimensions() {
+            if let DimensionValues::List(list) = &dimension.values
+                && !list.raw_json().starts_with('[')
+            {
+                return Err("a value of the matrix is not a list");
+            }
+        }
+        if let Some(glob) = &self.glob
+            && PathPattern::validate(glob).is_err()
+        {
+            return Err("invalid glob");
+        }
+        if self.batch == Some(0) {
+            return Err("batch is zero");
+        }
+        Ok(())
     }
 }
 
@@ -183,8 +184,10 @@ impl fmt::Display for MapItems {
         if let Some(glob) = &self.glob {
             write!(f, " ({glob})")?;
         }
-        self.batch
-            .map_or(Ok(()), |size| write!(f, ", in batches of {size}"))
+        if let Some(size) = self.batch {
+            write!(f, ", in batches of {size}")?;
+        }
+        Ok(())
     }
 }
 

@@ -3,8 +3,7 @@
 use thiserror::Error;
 
 use super::{
-    Composite, CompositeMode, Condition, DynamicSection, Graph, NodeKind, StepDescription, Task,
-    propagate_between_tasks,
+    Composite, CompositeMode, DynamicSection, Graph, NodeKind, Task, propagate_between_tasks,
 };
 use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo, WaitNo};
 use crate::limits::{DYNAMIC_SECTIONS_MAX, PIPELINE_DEPTH_MAX};
@@ -61,17 +60,14 @@ impl Graph {
 
         self.fail_fast
             .extend(other.fail_fast.into_iter().map(renumber));
-        self.conditions
-            .extend(other.conditions.into_iter().map(|condition| Condition {
-                section: renumber(condition.section),
-                ..condition
-            }));
-        let descriptions = other.step_descriptions.into_iter();
-        self.step_descriptions
-            .extend(descriptions.map(|description| StepDescription {
-                section: renumber(description.section),
-                ..description
-            }));
+        for mut condition in other.conditions {
+            condition.section = renumber(condition.section);
+            self.conditions.push(condition);
+        }
+        for mut description in other.step_descriptions {
+            description.section = renumber(description.section);
+            self.step_descriptions.push(description);
+        }
         first
     }
 
@@ -84,9 +80,8 @@ impl Graph {
         source: Digest,
         mut section: Graph,
     ) -> Result<(), DynamicSectionError> {
-        let deepest = (0..).map(SectionNo).take(section.sections.len());
-        let deepest = deepest
-            .map(|number| section.depth(number))
+        let deepest = (0..section.sections.len() as u32)
+            .map(|number| section.depth(SectionNo(number)))
             .max()
             .unwrap_or_default();
         if self.depth(parent) + 1 + deepest > PIPELINE_DEPTH_MAX {
@@ -111,10 +106,10 @@ impl Graph {
             body,
         });
         for rows in &mut section.sections {
-            let nested = rows
-                .parent
-                .map(|(outer, node)| (SectionNo(body.0 + outer.0), node));
-            rows.parent = nested.or(Some((parent, node)));
+            rows.parent = match rows.parent {
+                Some((outer, outer_node)) => Some((SectionNo(body.0 + outer.0), outer_node)),
+                None => Some((parent, node)),
+            };
         }
 
         self.graft(section, |tasks, task| {
@@ -137,22 +132,12 @@ impl Graph {
             }
         }
 
+        append_later_rows(&mut extended.tasks, &self.tasks);
+        append_later_rows(&mut extended.composites, &self.composites);
+        append_later_rows(&mut extended.sections, &self.sections);
+        append_later_rows(&mut extended.waits, &self.waits);
+
         let is_new = |section: SectionNo| section.0 as usize >= submitted.sections.len();
-        extended
-            .tasks
-            .extend(self.tasks.iter().skip(submitted.tasks.len()).cloned());
-        extended.composites.extend(
-            self.composites
-                .iter()
-                .skip(submitted.composites.len())
-                .cloned(),
-        );
-        extended
-            .sections
-            .extend(self.sections.iter().skip(submitted.sections.len()).cloned());
-        extended
-            .waits
-            .extend(self.waits.iter().skip(submitted.waits.len()).cloned());
         extended
             .fail_fast
             .extend(self.fail_fast.iter().filter(|section| is_new(**section)));
@@ -172,11 +157,19 @@ impl Graph {
     }
 
     /// The number of enclosing sections.
-    fn depth(&self, section: SectionNo) -> usize {
-        let parent =
-            |section: &SectionNo| self.section(*section).parent().map(|(parent, _)| parent);
-        std::iter::successors(Some(section), parent).count() - 1
+    fn depth(&self, mut section: SectionNo) -> usize {
+        let mut depth = 0;
+        while let Some((parent, _)) = self.section(section).parent() {
+            section = parent;
+            depth += 1;
+        }
+        depth
     }
+}
+
+/// Appends the rows of `longer` that lie beyond the end of `table`.
+fn append_later_rows<T: Clone>(table: &mut Vec<T>, longer: &[T]) {
+    table.extend(longer.iter().skip(table.len()).cloned());
 }
 
 impl Composite {

@@ -1,6 +1,7 @@
 //! The [footprint](crate::footprint) of a graph in a coordinator, counted while it is decoded.
 
 use super::DecodeError;
+use super::field_numbers::{column, graph_field};
 use crate::footprint;
 
 /// A section without its nodes, with what a coordinator derives from it.
@@ -23,8 +24,8 @@ impl Meter {
     pub fn add_row(&mut self, field: u64, encoded: &[u8]) -> Result<(), DecodeError> {
         let content = footprint::of_message(encoded);
         self.add(match field {
-            5 => TASK_BYTES + 2 * content,
-            6 => COMPOSITE_BYTES + content,
+            graph_field::TASKS => TASK_BYTES + 2 * content,
+            graph_field::COMPOSITES => COMPOSITE_BYTES + content,
             _ => OTHER_ROW_BYTES + content,
         })
     }
@@ -36,12 +37,11 @@ impl Meter {
     /// Counts a column of a section by its encoded length.
     pub fn add_column(&mut self, field: u64, length: u64) -> Result<(), DecodeError> {
         let expansion = match field {
-            // Offsets and targets.
-            2 | 6 | 7 => 4,
+            column::NAME_LENGTHS | column::EDGE_COUNTS | column::TARGETS => 4,
             // The kind of a node, and its derived columns.
-            3 => 16,
+            column::KINDS => 16,
             // References are stored in the kinds.
-            4 => 0,
+            column::REFERENCES => 0,
             _ => 1,
         };
         self.add(length.saturating_mul(expansion))

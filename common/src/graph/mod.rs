@@ -11,6 +11,7 @@ mod condition;
 mod decoder;
 mod description;
 mod duplicate_names;
+mod field_numbers;
 mod invariants;
 mod map;
 mod merge;

@@ -132,7 +132,7 @@ impl ParameterKind {
     }
 }
 
-/// Only the one spelling that every language reads, and that sorts as text.
+/// Accepts only `YYYY-MM-DD`, the spelling that every language reads, and that sorts as text.
 fn is_date(text: &str) -> bool {
     text.len() == DATE_BYTES
         && text
@@ -162,8 +162,8 @@ impl ParameterKinds {
             .tasks
             .iter()
             .rev()
-            .flat_map(|task| task.returns.iter().rev());
-        let returned = returned.map(|entry| (&entry.name, entry.declared_type));
+            .flat_map(|task| task.returns.iter().rev())
+            .map(|entry| (&entry.name, entry.declared_type));
         let declared = graph
             .parameters
             .iter()

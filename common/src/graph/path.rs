@@ -69,17 +69,16 @@ impl Graph {
             unreachable!("only a composite runs a section")
         };
         let composite = self.composite(composite);
-        let position = || {
-            composite
-                .sections()
-                .iter()
-                .position(|section| *section == body)
-        };
-
         match index {
             Some(index) => composite.frame_key(*index, body),
             None if composite.is_numbered() && composite.reducer() != Some(body) => "*".into(),
-            None => composite.frame_key(position().unwrap_or_default() as u32, body),
+            None => {
+                let position = composite
+                    .sections()
+                    .iter()
+                    .position(|section| *section == body);
+                composite.frame_key(position.unwrap_or_default() as u32, body)
+            }
         }
     }
 }
@@ -143,8 +142,10 @@ impl Graph {
         if frames.len() > 1
             && let Some(step) = step
         {
-            let has_step = |body| self.section(body).find(step).is_some();
-            if let Some(frame) = frames.iter().rfind(|(_, body)| has_step(*body)) {
+            let newest_with_step = frames
+                .iter()
+                .rfind(|(_, body)| self.section(*body).find(step).is_some());
+            if let Some(frame) = newest_with_step {
                 return Some(*frame);
             }
         }
@@ -207,19 +208,16 @@ impl Graph {
         };
 
         if this.node != other.node {
-            let ends_section = |component: &PathComponent| {
-                let condition = self.condition(component.section, component.node);
-                condition.is_some_and(|condition| condition.ends_section)
-            };
-            return self.leads_to(this, other.node) || ends_section(other) && !ends_section(this);
+            let waits_as_finalizer = self.ends_section(other.section, other.node)
+                && !self.ends_section(this.section, this.node);
+            return waits_as_finalizer || self.leads_to(this, other.node);
         }
 
-        match self.section(this.section).kind(this.node) {
-            // A reducer has the highest number.
-            NodeKind::Composite(composite) => {
-                let composite = self.composite(composite);
-                composite.is_loop() && this.frame < other.frame
-                    || composite.is_map() && this.frame != u32::MAX && other.frame == u32::MAX
+        match self.composite_at(this) {
+            Some(composite) if composite.is_loop() => this.frame < other.frame,
+            // All items precede the reducer, whose frame has the highest number.
+            Some(composite) if composite.is_map() => {
+                this.frame != u32::MAX && other.frame == u32::MAX
             }
             _ => false,
         }
@@ -246,12 +244,17 @@ impl Graph {
     pub fn composites_around(&self, path: &str) -> Vec<&Composite> {
         let mut components = self.resolve_path(path).unwrap_or_default();
         components.pop();
-        let composite =
-            |component: PathComponent| match self.section(component.section).kind(component.node) {
-                NodeKind::Composite(composite) => Some(self.composite(composite)),
-                _ => None,
-            };
-        components.into_iter().filter_map(composite).collect()
+        components
+            .iter()
+            .filter_map(|component| self.composite_at(component))
+            .collect()
+    }
+
+    fn composite_at(&self, component: &PathComponent) -> Option<&Composite> {
+        match self.section(component.section).kind(component.node) {
+            NodeKind::Composite(composite) => Some(self.composite(composite)),
+            _ => None,
+        }
     }
 
     /// A key that sorts a step after those that precede it, and a composite after its steps.
@@ -272,27 +275,30 @@ impl Graph {
             ]
         });
         let mut position: Vec<u64> = numbers.map(u64::from).collect();
+
+        // In place of its last frame, a composite gets the highest number, and a generated step
+        // inside it the next lower one.
+        let is_generated = end < path.len();
         position.pop();
-        position.push(u64::MAX - u64::from(end < path.len()));
+        position.push(if is_generated { u64::MAX - 1 } else { u64::MAX });
         position
     }
 
     /// Whether there is a map at `path`.
     pub fn is_map(&self, path: &str) -> bool {
-        let last = self
-            .resolve_path(path)
-            .and_then(|components| components.last().copied());
-        let kind = last.map(|last| self.section(last.section).kind(last.node));
-        matches!(kind, Some(NodeKind::Composite(composite)) if self.composite(composite).is_map())
+        let components = self.resolve_path(path).unwrap_or_default();
+        components
+            .last()
+            .and_then(|last| self.composite_at(last))
+            .is_some_and(Composite::is_map)
     }
 
     /// Whether the step at `path` is a finalizer, or inside one.
     pub fn is_in_finalizer(&self, path: &str) -> bool {
         let components = self.resolve_path(path).unwrap_or_default();
-        components.iter().any(|component| {
-            let condition = self.condition(component.section, component.node);
-            condition.is_some_and(|condition| condition.finalizer.is_some())
-        })
+        components
+            .iter()
+            .any(|component| self.is_finalizer(component.section, component.node))
     }
 
     fn leads_to(&self, from: &PathComponent, to: NodeNo) -> bool {
@@ -304,7 +310,8 @@ impl Graph {
                 if *target == to {
                     return true;
                 }
-                if !std::mem::replace(&mut seen[target.0 as usize], true) {
+                if !seen[target.0 as usize] {
+                    seen[target.0 as usize] = true;
                     stack.push(*target);
                 }
             }

@@ -173,8 +173,10 @@ impl Placement {
     /// The same requirements with this required worker lifetime.
     pub fn with_lifetime(mut self, lifetime: Option<Span>) -> Placement {
         self.requires.retain(|(key, _)| key != LIFETIME);
-        self.requires
-            .extend(lifetime.map(|lifetime| (LIFETIME.to_owned(), lifetime.0.to_string())));
+        if let Some(lifetime) = lifetime {
+            self.requires
+                .push((LIFETIME.to_owned(), lifetime.0.to_string()));
+        }
         self.requires.sort();
         self
     }
@@ -211,17 +213,17 @@ impl Placement {
             return Err("too many resources and labels");
         }
 
-        if !amounts.is_sorted_by(|a, b| a.0 < b.0)
-            || !amounts
-                .iter()
-                .all(|(name, amount)| is_resource_name(name) && *amount > 0)
-        {
+        let has_valid_amounts = amounts
+            .iter()
+            .all(|(name, amount)| is_resource_name(name) && *amount > 0);
+        if !has_valid_amounts || !amounts.is_sorted_by(|(name, _), (next, _)| name < next) {
             return Err("invalid resource request");
         }
 
-        let is_allowed =
-            |(key, value): &(String, String)| is_resource_name(key) && is_label_value(value);
-        if !requires.is_sorted_by(|a, b| a.0 < b.0) || !requires.iter().all(is_allowed) {
+        let has_valid_labels = requires
+            .iter()
+            .all(|(key, value)| is_resource_name(key) && is_label_value(value));
+        if !has_valid_labels || !requires.is_sorted_by(|(key, _), (next, _)| key < next) {
             return Err("invalid label requirement");
         }
         Ok(())

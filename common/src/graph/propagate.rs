@@ -1,4 +1,4 @@
-//! Propagates to each task what it must know about the others: their secrets.
+//! Tells each task the secrets of all other tasks, so that it masks them too.
 
 use std::collections::BTreeSet;
 
@@ -20,19 +20,25 @@ impl DeclaredSecrets {
     pub fn add(&mut self, tasks: &[Task]) -> bool {
         let mut has_new = false;
         for (names, source) in tasks.iter().filter_map(|task| task.secrets.declared()) {
-            let index = self
-                .0
-                .iter()
-                .position(|(known, _)| known == source)
-                .unwrap_or_else(|| {
-                    self.0.push((source.clone(), BTreeSet::new()));
-                    self.0.len() - 1
-                });
+            let known = self.names_mut(source);
             for name in names {
-                has_new |= self.0[index].1.insert(name.clone());
+                has_new |= known.insert(name.clone());
             }
         }
         has_new
+    }
+
+    /// The names that are declared for a source. Adds the source if it is new.
+    fn names_mut(&mut self, source: &SecretSource) -> &mut BTreeSet<String> {
+        let index = match self.0.iter().position(|(known, _)| known == source) {
+            Some(index) => index,
+            None => {
+                self.0.push((source.clone(), BTreeSet::new()));
+                self.0.len() - 1
+            }
+        };
+        let (_, names) = &mut self.0[index];
+        names
     }
 
     /// About how many bytes [`Self::propagate`] adds to each task.

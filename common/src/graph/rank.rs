@@ -67,11 +67,11 @@ impl Ranking {
     }
 
     fn next(&mut self, nodes: usize) -> Option<NodeNo> {
-        let root = (self.root < nodes).then_some(NodeNo(self.root as u32));
+        let root = NodeNo(self.root as u32);
         let ready = self.ready.peek().map(|Reverse(node)| *node);
-        if root.is_some() && ready.is_none_or(|ready| root < Some(ready)) {
+        if self.root < nodes && ready.is_none_or(|ready| root < ready) {
             self.root += 1;
-            return root;
+            return Some(root);
         }
         self.ready.pop().map(|Reverse(node)| node)
     }

@@ -66,10 +66,10 @@ impl Task {
         if let Some(replay) = self.replay {
             Some(replay.mode)
         } else if !reproduction.with_changes {
-            // A poll observes the world, which has moved on.
+            // A poll is never repeated, because what it observed may have changed since.
             let is_poll = self.poll.is_some();
-            (is_poll || has_side_effects && !reproduction.run_non_idempotent)
-                .then_some(ReplayMode::Required)
+            let must_not_repeat = has_side_effects && !reproduction.run_non_idempotent;
+            (is_poll || must_not_repeat).then_some(ReplayMode::Required)
         } else if self.cache.is_some() && !has_side_effects {
             Some(ReplayMode::IfUnaffected)
         } else {
@@ -101,8 +101,10 @@ impl Replay {
             }
         };
 
-        let results = message.results.try_into();
-        let results = results.map_err(|_| malformed("a replayed task names no results"))?;
+        let results = message
+            .results
+            .try_into()
+            .map_err(|_| malformed("a replayed task names no results"))?;
         Ok(Replay {
             results: Digest(results),
             mode,

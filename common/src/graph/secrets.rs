@@ -5,34 +5,38 @@ use super::{SecretSource, Secrets, is_env_name};
 
 /// None for a task without secrets.
 pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
-    let other = |(from, masked): &(SecretSource, Vec<String>)| wire::Secrets {
-        masked: masked.clone(),
-        source: Some(source_kind_to_wire(from)),
-        ..Default::default()
-    };
-
+    if secrets.is_empty() {
+        return None;
+    }
     let Secrets {
         names,
         on_demand,
         masked,
-        source: _,
-        other_sources: _,
+        source,
+        other_sources,
     } = secrets.clone();
-    let other_sources = secrets.other_sources.iter().map(other).collect();
-    let source = Some(source_kind_to_wire(&secrets.source));
-    (!secrets.is_empty()).then_some(wire::Secrets {
+    let others = other_sources
+        .into_iter()
+        .map(|(source, masked)| wire::Secrets {
+            masked,
+            source: Some(source_kind_to_wire(&source)),
+            ..Default::default()
+        });
+    Some(wire::Secrets {
         names,
         masked,
-        source,
+        source: Some(source_kind_to_wire(&source)),
         on_demand,
-        other_sources,
+        other_sources: others.collect(),
     })
 }
 
 /// A source without names; None for the default source.
 pub(super) fn source_to_wire(from: &SecretSource) -> Option<wire::Secrets> {
-    let is_default = *from == SecretSource::default();
-    (!is_default).then(|| wire::Secrets {
+    if *from == SecretSource::default() {
+        return None;
+    }
+    Some(wire::Secrets {
         source: Some(source_kind_to_wire(from)),
         ..Default::default()
     })
@@ -82,9 +86,11 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
         None => return Err(malformed("unknown secrets provider")),
     };
 
-    let others = message.other_sources.into_iter().map(from_wire);
-    let others = others.map(|other| other.map(|other| (other.source, other.masked)));
-    let other_sources = others.collect::<Result<_, _>>()?;
+    let mut other_sources = Vec::new();
+    for entry in message.other_sources {
+        let other = from_wire(entry)?;
+        other_sources.push((other.source, other.masked));
+    }
     let wire::Secrets {
         names,
         masked,

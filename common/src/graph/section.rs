@@ -152,6 +152,12 @@ impl Section {
         self.parent
     }
 
+    /// The target of the node's first edge of this kind.
+    pub(crate) fn successor(&self, node: NodeNo, kind: EdgeKind) -> Option<NodeNo> {
+        let (_, target) = self.edges(node).iter().find(|(found, _)| *found == kind)?;
+        Some(target)
+    }
+
     pub fn has_on_failure(&self, node: NodeNo) -> bool {
         self.edges(node).kinds.contains(&EdgeKind::OnFailure)
     }

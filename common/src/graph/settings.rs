@@ -150,14 +150,13 @@ impl PipelineSettings {
 
     /// Whether [`crate::logical_time::bind`] gives this parameter a value.
     pub fn binds(&self, parameter: &str) -> bool {
-        let is_of = |partitioning: &Partitioning| {
-            partitioning
-                .parameter_names()
-                .iter()
-                .any(|name| name == parameter)
-        };
-        self.partition.as_ref().is_some_and(is_of)
-            || (self.triggers.schedule.is_some() && parameter == SCHEDULED_TIME_PARAMETER)
+        if let Some(partitioning) = &self.partition {
+            let names = partitioning.parameter_names();
+            if names.iter().any(|name| name == parameter) {
+                return true;
+            }
+        }
+        self.triggers.schedule.is_some() && parameter == SCHEDULED_TIME_PARAMETER
     }
 
     /// The schedule. Its time zone defaults to that of the partition.
@@ -165,25 +164,21 @@ impl PipelineSettings {
         let Some(trigger) = &self.triggers.schedule else {
             return Ok(None);
         };
-        let of_partition = || {
-            self.partition
-                .as_ref()
-                .map(|partitioning| partitioning.time_zone.clone())
-        };
-        Schedule::new(
-            &trigger.cron,
-            trigger.time_zone.clone().or_else(of_partition),
-        )
-        .map(Some)
+        let partition_zone = self
+            .partition
+            .as_ref()
+            .map(|partitioning| &partitioning.time_zone);
+        let time_zone = trigger.time_zone.as_ref().or(partition_zone);
+        Ok(Some(Schedule::new(&trigger.cron, time_zone.cloned())?))
     }
 
-    /// The schedule on a cluster, whose coordinators may be in different time zones.
+    /// The schedule on a cluster. It defaults to UTC, as the time zones of coordinators may differ.
     pub fn cluster_schedule(&self) -> Result<Option<Schedule>, Error> {
-        let in_utc = |Schedule { cron, time_zone }| Schedule {
-            cron,
-            time_zone: time_zone.or_else(|| Some("UTC".to_owned())),
+        let Some(mut schedule) = self.schedule()? else {
+            return Ok(None);
         };
-        Ok(self.schedule()?.map(in_utc))
+        schedule.time_zone.get_or_insert_with(|| "UTC".to_owned());
+        Ok(Some(schedule))
     }
 
     pub fn calendar(&self) -> Result<Option<Calendar<'_>>, Error> {
@@ -194,31 +189,25 @@ impl PipelineSettings {
     pub fn validate(&self) -> Result<(), Error> {
         self.schedule()?;
         self.calendar()?;
-        match self
-            .triggers
-            .success
-            .iter()
-            .find(|name| !is_pipeline_name(name))
-        {
-            Some(name) => {
+        for name in &self.triggers.success {
+            if !is_pipeline_name(name) {
                 let message = format!("invalid pipeline name `{}`", sanitize(name));
-                Err(Error::new(Code::BadGraph, message).with_help(PIPELINE_NAME_RULE))
+                return Err(Error::new(Code::BadGraph, message).with_help(PIPELINE_NAME_RULE));
             }
-            None => Ok(()),
         }
+        Ok(())
     }
 
     pub(super) fn to_wire(&self) -> Option<wire::PipelineSettings> {
+        if self.is_empty() {
+            return None;
+        }
         let Triggers {
             schedule,
             success,
             objects,
         } = self.triggers.clone();
-        let rule = |rule: &AlertRule| wire::AlertRule {
-            events: rule.events.iter().map(|event| *event as i32).collect(),
-            notifier: rule.notifier.clone(),
-        };
-        (!self.is_empty()).then(|| wire::PipelineSettings {
+        Some(wire::PipelineSettings {
             partition: self
                 .partition
                 .clone()
@@ -240,7 +229,7 @@ impl PipelineSettings {
             }),
             max_runs: self.max_runs,
             deadline_micros: self.deadline.map(|span| span.0),
-            notify: self.notify.iter().map(rule).collect(),
+            notify: self.notify.iter().map(rule_to_wire).collect(),
         })
     }
 
@@ -306,8 +295,8 @@ impl PipelineSettings {
 fn partitioning_from_wire(message: wire::Partitioning) -> Result<Partitioning, DecodeError> {
     let period = Period::ALL
         .into_iter()
-        .find(|period| *period as i32 == message.period);
-    let period = period.ok_or_else(|| malformed("unknown partition period"))?;
+        .find(|period| *period as i32 == message.period)
+        .ok_or_else(|| malformed("unknown partition period"))?;
     if !crate::parameter::is_name(&message.name) {
         return Err(malformed("invalid partition name"));
     }
@@ -326,14 +315,22 @@ fn partitioning_from_wire(message: wire::Partitioning) -> Result<Partitioning, D
     })
 }
 
+fn rule_to_wire(rule: &AlertRule) -> wire::AlertRule {
+    wire::AlertRule {
+        events: rule.events.iter().map(|event| *event as i32).collect(),
+        notifier: rule.notifier.clone(),
+    }
+}
+
 fn rule_from_wire(message: wire::AlertRule) -> Result<AlertRule, DecodeError> {
-    let event = |number: &i32| {
-        AlertEvent::ALL
+    let mut events = Vec::new();
+    for number in message.events {
+        let event = AlertEvent::ALL
             .into_iter()
-            .find(|event| *event as i32 == *number)
-    };
-    let events = message.events.iter().map(event).collect::<Option<_>>();
-    let events = events.ok_or_else(|| malformed("unknown alert event"))?;
+            .find(|event| *event as i32 == number)
+            .ok_or_else(|| malformed("unknown alert event"))?;
+        events.push(event);
+    }
     Ok(AlertRule {
         events,
         notifier: message.notifier,

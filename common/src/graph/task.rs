@@ -152,7 +152,7 @@ impl Task {
             trace,
             varies,
             keep,
-            // A reproduction sets it for the very task that it repeats.
+            // Left out, or every task of a reproduction would differ from its original.
             replay: _,
             poll,
         } = self;
@@ -188,7 +188,7 @@ impl Task {
             exclusive,
             at_most_once,
         } = *guarantees;
-        // A mutex implies it.
+        // A mutex implies `exclusive`, so only the mutex is listed.
         if exclusive && mutex.is_none() {
             fields.set(Policy, "exclusive", json!(true));
         }
@@ -252,7 +252,7 @@ fn describe_python_function(function: &PythonFunction, fields: &mut FieldList<'_
     if *is_reducer {
         fields.set_hidden(Computation, "is_reducer", json!(true));
     }
-    // Preloaded packages see no parameters or secrets while they are imported.
+    // `warm` can change the result: preloaded packages are imported without parameters or secrets.
     if *cold_start {
         fields.set(Computation, "warm", json!(false));
     }
@@ -281,7 +281,7 @@ fn describe_notebook(notebook: &Notebook, fields: &mut FieldList<'_>) {
 }
 
 fn describe_arguments<'t>(arguments: &'t [StepArgument], fields: &mut FieldList<'t>) {
-    // Without `with`, the task would see all parameters.
+    // An empty `with` must be listed: it hides all parameters, unlike an absent `with`.
     if arguments.is_empty() {
         fields.set(Input, "with", json!({}));
     }
@@ -314,9 +314,10 @@ fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut Field
         .map(|(_, run)| run);
     for (name, value) in env {
         let effect = match name.as_str() {
-            // It only records what `container` resolved to.
+            // Left out, because it only records what `container` resolved to.
             PINNED_IMAGE_VARIABLE => continue,
-            // Any other run is one that the user has named, and that the step may read.
+            // The tracker's own run id does not affect the result. An id that the user has set
+            // does, because the step may read that MLflow run.
             MLFLOW_RUN_VARIABLE | TRACKER_RUN_VARIABLE if tracker_run == Some(value) => Observation,
             _ => Computation,
         };
@@ -331,7 +332,7 @@ fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut Field
             packages,
             requirements,
             lockfile,
-            // It only records what the others resolved to.
+            // Left out, because it only records what the other fields resolved to.
             pin: _,
         } = python;
         let python = json!({
@@ -623,7 +624,7 @@ pub struct TaskEnvironment {
 /// A virtual environment, which the worker builds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PythonEnvironment {
-    /// Such as `3.12`; empty: that of the worker.
+    /// Such as `3.12`; empty for the worker's version.
     pub version: String,
     /// pip requirement specifiers, such as `pandas==2.1`.
     pub packages: Vec<String>,
@@ -742,7 +743,7 @@ pub struct Notebook {
 pub struct PythonFunction {
     /// `package.module.function`, `package.module:Class.method`, or `lambda x: …`.
     pub path: String,
-    /// The interpreter, or the directory of its virtual environment. None: that of the worker.
+    /// The interpreter, or the directory of its virtual environment. None: the worker's default.
     pub interpreter: Option<String>,
     /// Module aliases under which the function can import the Dagmar API.
     pub import_as: Vec<String>,
@@ -769,7 +770,7 @@ pub struct ValueDefaults {
 /// Which arguments of a function are converted to the types of its annotations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum ValueConversion {
-    /// Those that were written as text, and not returned by Python code.
+    /// Arguments that were written as text, and not returned by Python code.
     #[default]
     Text,
     /// All, and results are converted to JSON, as in Magnus and runnable.
@@ -790,7 +791,11 @@ impl ValueConversion {
 
     /// The value of `convert_values`.
     pub fn to_key(self) -> Option<bool> {
-        (self != ValueConversion::Text).then_some(self == ValueConversion::All)
+        match self {
+            ValueConversion::Text => None,
+            ValueConversion::All => Some(true),
+            ValueConversion::None => Some(false),
+        }
     }
 
     pub fn from_key(converts: Option<bool>) -> Self {
@@ -805,7 +810,10 @@ impl ValueConversion {
 impl PythonFunction {
     /// The module of the function, and its top-level name there. None for a lambda.
     pub fn module_and_name(&self) -> Option<(&str, &str)> {
-        let path = Some(&*self.path).filter(|path| PythonFunction::is_path(path))?;
+        let path = self.path.as_str();
+        if !PythonFunction::is_path(path) {
+            return None;
+        }
         let (module, name) = path.split_once(':').or(path.rsplit_once('.'))?;
         Some((module, name.split('.').next()?))
     }
@@ -829,7 +837,7 @@ impl PythonFunction {
 
     /// Whether a text can be the path of a module.
     pub fn is_module(text: &str) -> bool {
-        // A dynamic import also finds files that an `import` statement cannot name.
+        // `-` is allowed: a dynamic import finds files that an `import` statement cannot name.
         let is_part = |name: &str| {
             !name.is_empty()
                 && name

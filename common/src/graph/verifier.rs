@@ -72,15 +72,24 @@ struct SectionScratch {
 struct SectionTree {
     uses: Vec<u32>,
     /// The depth and parent of each section whose node was seen.
-    parents: Vec<Option<(usize, SectionNo, NodeNo)>>,
+    parents: Vec<Option<ParentLink>>,
+}
+
+/// The composite node that runs a section. The root has a placeholder with depth 0.
+#[derive(Clone, Copy, Debug)]
+struct ParentLink {
+    /// The number of enclosing sections.
+    depth: usize,
+    section: SectionNo,
+    node: NodeNo,
 }
 
 impl Graph {
     /// Checks everything that [`super::decode`] promises beyond canonical bytes.
     pub fn verify(&self) -> Result<(), VerifyError> {
-        Verifier::default()
-            .advance(self, &mut { u64::MAX })
-            .map(|_| ())
+        let mut unlimited_budget = u64::MAX;
+        Verifier::default().advance(self, &mut unlimited_budget)?;
+        Ok(())
     }
 }
 
@@ -134,7 +143,7 @@ impl Verifier {
             Pass::Chains => {
                 let scratch = std::mem::take(&mut self.scratch);
                 let parent = match self.tree.parents[self.section] {
-                    Some((_, section, node)) if self.section > 0 => Some((section, node)),
+                    Some(link) if self.section > 0 => Some((link.section, link.node)),
                     _ => None,
                 };
                 self.derived.push(Derived {
@@ -163,7 +172,11 @@ impl Verifier {
         if self.cursor == 0 {
             self.tree.uses = vec![0; graph.composites.len()];
             self.tree.parents = vec![None; sections];
-            self.tree.parents[0] = Some((0, SectionNo(0), NodeNo(0)));
+            self.tree.parents[0] = Some(ParentLink {
+                depth: 0,
+                section: SectionNo(0),
+                node: NodeNo(0),
+            });
         }
 
         let batch = next_batch(&(self.cursor..graph.composites.len()), *budget);
@@ -188,7 +201,7 @@ impl Verifier {
         rows.verify_columns(number)?;
         match self.tree.parents[self.section] {
             None => return Err(VerifyError::InvalidParent(number)),
-            Some((depth, ..)) if depth > PIPELINE_DEPTH_MAX => {
+            Some(link) if link.depth > PIPELINE_DEPTH_MAX => {
                 return Err(VerifyError::TooDeep(number));
             }
             Some(_) => {}
@@ -211,13 +224,6 @@ impl Verifier {
         let section = SectionNo(self.section as u32);
         let rows = &graph.sections[self.section];
         loop {
-            let violation = |node, violation| {
-                Err(VerifyError::Node {
-                    section,
-                    node,
-                    violation,
-                })
-            };
             match self.walk.next(rows, None, budget) {
                 WalkStep::Node(node) => {
                     if !rows
@@ -235,14 +241,14 @@ impl Verifier {
                     };
 
                     if !is_valid {
-                        return violation(node, NodeViolation::Reference);
+                        return Err(NodeViolation::Reference.at(section, node));
                     }
                 }
                 WalkStep::Edges(node, edges) => {
                     for target in &rows.targets[edges] {
                         match self.scratch.incoming.get_mut(target.0 as usize) {
                             Some(count) => *count += 1,
-                            None => return violation(node, NodeViolation::Target),
+                            None => return Err(NodeViolation::Target.at(section, node)),
                         }
                     }
                 }
@@ -256,22 +262,16 @@ impl Verifier {
         let section = SectionNo(self.section as u32);
         let rows = &graph.sections[self.section];
         loop {
-            let to_error = |node| {
-                move |violation| VerifyError::Node {
-                    section,
-                    node,
-                    violation,
-                }
-            };
             match self.walk.next(rows, None, budget) {
                 WalkStep::Node(node) => {
-                    self.scratch.check_row(rows, node).map_err(to_error(node))?;
+                    self.scratch
+                        .check_row(rows, node)
+                        .map_err(|violation| violation.at(section, node))?;
                     self.scratch.names.add(rows, node);
                     self.tree.attach(graph, section, node)?;
                 }
-                WalkStep::Edges(node, edges) => {
-                    verify_edges(rows, node, edges).map_err(to_error(node))?
-                }
+                WalkStep::Edges(node, edges) => verify_edges(rows, node, edges)
+                    .map_err(|violation| violation.at(section, node))?,
                 WalkStep::OutOfBudget => return Ok(false),
                 WalkStep::End if self.scratch.successes > 1 || self.scratch.fails > 1 => {
                     return Err(VerifyError::Terminals(section));
@@ -296,19 +296,10 @@ impl Verifier {
         }
 
         let section = SectionNo(self.section as u32);
-        let violation = NodeViolation::DuplicateName;
-        let to_error = |node| {
-            Err(VerifyError::Node {
-                section,
-                node,
-                violation,
-            })
-        };
-
-        self.scratch
-            .names
-            .first_duplicate()
-            .map_or(Ok(true), to_error)
+        match self.scratch.names.first_duplicate() {
+            Some(node) => Err(NodeViolation::DuplicateName.at(section, node)),
+            None => Ok(true),
+        }
     }
 
     /// Follows the chains in order of rank, which an acyclic section has.
@@ -324,13 +315,8 @@ impl Verifier {
                     }
                 }
                 WalkStep::Edges(node, edges) => {
-                    propagate_chain(rows, &mut scratch.chains, node, edges).map_err(
-                        |(node, violation)| VerifyError::Node {
-                            section,
-                            node,
-                            violation,
-                        },
-                    )?
+                    propagate_chain(rows, &mut scratch.chains, node, edges)
+                        .map_err(|(target, violation)| violation.at(section, target))?
                 }
                 WalkStep::OutOfBudget => return Ok(false),
                 WalkStep::End => return Ok(true),
@@ -353,6 +339,16 @@ impl Verifier {
         match self.tree.uses.iter().position(|uses| *uses != 1) {
             Some(index) => Err(VerifyError::NotUsedOnce(CompositeNo(index as u32))),
             None => Ok(true),
+        }
+    }
+}
+
+impl NodeViolation {
+    fn at(self, section: SectionNo, node: NodeNo) -> VerifyError {
+        VerifyError::Node {
+            section,
+            node,
+            violation: self,
         }
     }
 }
@@ -389,9 +385,14 @@ impl SectionTree {
             return Ok(());
         };
         self.uses[composite.0 as usize] += 1;
-        let depth = self.parents[parent_section.0 as usize].map_or(0, |(depth, ..)| depth + 1);
+        let depth = self.parents[parent_section.0 as usize].map_or(0, |outer| outer.depth + 1);
+        let link = ParentLink {
+            depth,
+            section: parent_section,
+            node,
+        };
         for body in graph.composite(composite).sections() {
-            let previous = self.parents[body.0 as usize].replace((depth, parent_section, node));
+            let previous = self.parents[body.0 as usize].replace(link);
             if previous.is_some() || body <= parent_section {
                 return Err(VerifyError::InvalidParent(body));
             }
@@ -403,14 +404,13 @@ impl SectionTree {
 /// Checks that the edges of one node are sorted, with at most one `next` and one `on_failure`.
 fn verify_edges(rows: &Section, node: NodeNo, edges: Range<usize>) -> Result<(), NodeViolation> {
     let first = rows.edge_range(node).start;
-    let edge = |index: usize| (rows.edge_kinds[index], rows.targets[index]);
     for index in edges.start.max(first + 1)..edges.end {
-        let previous = edge(index - 1);
-        let current = edge(index);
-        if previous >= current {
+        let previous_kind = rows.edge_kinds[index - 1];
+        let kind = rows.edge_kinds[index];
+        if (previous_kind, rows.targets[index - 1]) >= (kind, rows.targets[index]) {
             return Err(NodeViolation::EdgeOrder);
         }
-        if previous.0 == current.0 && current.0 < EdgeKind::Needs {
+        if previous_kind == kind && matches!(kind, EdgeKind::Next | EdgeKind::OnFailure) {
             return Err(NodeViolation::MultipleSuccessors);
         }
     }
@@ -458,14 +458,11 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
         })?;
     }
 
-    let sections = graph.fail_fast.iter().map(|section| section.0 as usize);
-    if !graph
-        .fail_fast
-        .is_sorted_by(|previous, next| previous < next)
-        || sections
-            .clone()
-            .any(|section| section >= graph.sections.len())
-    {
+    let fail_fast = &graph.fail_fast;
+    let has_unknown_section = fail_fast
+        .iter()
+        .any(|section| section.0 as usize >= graph.sections.len());
+    if has_unknown_section || !fail_fast.is_sorted_by(|previous, next| previous < next) {
         return Err(VerifyError::FailFast);
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 
-use super::codec::{DecodeError, argument_from_wire, argument_to_wire, malformed, wire};
+use super::codec::{DecodeError, argument_to_wire, arguments_from_wire, malformed, wire};
 use super::invariants::verify_arguments;
 use super::{Graph, StepArgument, is_pipeline_name};
 use crate::artifact::PathPattern;
@@ -92,15 +92,17 @@ impl Wait {
                 approvers,
                 ..
             } => {
-                let timeout = timeout.map(|timeout| ("timeout", timeout.to_exact_text()));
-                let role = approvers.role.map(|role| ("role", role.to_string()));
-                let second = approvers
-                    .second_person
-                    .then(|| ("second_person", true.to_string()));
-                [Some(("message", message.clone())), timeout, role, second]
-                    .into_iter()
-                    .flatten()
-                    .collect()
+                let mut keys = vec![("message", message.clone())];
+                if let Some(timeout) = timeout {
+                    keys.push(("timeout", timeout.to_exact_text()));
+                }
+                if let Some(role) = approvers.role {
+                    keys.push(("role", role.to_string()));
+                }
+                if approvers.second_person {
+                    keys.push(("second_person", true.to_string()));
+                }
+                keys
             }
             Wait::Duration(span) => vec![("for", span.to_exact_text())],
             Wait::Time(time) => vec![("at", time.clone())],
@@ -226,49 +228,33 @@ impl Wait {
 
     pub(super) fn from_wire(message: wire::WaitStep) -> Result<Wait, DecodeError> {
         use wire::wait_step::Event;
-        Ok(
-            match message
-                .event
-                .ok_or_else(|| malformed("a step waits for an unknown event"))?
-            {
-                Event::Approval(wire::ApprovalWait {
-                    message,
-                    show,
-                    timeout_micros,
-                    role,
-                    second_person,
-                }) => {
-                    let parse = || {
-                        Approvers::parse_role(&role)
-                            .ok_or_else(|| malformed("an approval requires an unknown role"))
-                    };
-                    let role = (!role.is_empty()).then(parse).transpose()?;
-                    let approvers = Approvers {
-                        role,
-                        second_person,
-                    };
-                    Wait::Approval {
-                        message,
-                        show,
-                        timeout: timeout_micros.map(Span),
-                        approvers,
-                    }
-                }
-                Event::DurationMicros(micros) => Wait::Duration(Span(micros)),
-                Event::Time(time) => Wait::Time(time),
-                Event::Run(wire::ChildRun {
-                    pipeline,
-                    arguments,
-                }) => {
-                    let arguments = arguments.into_iter().map(argument_from_wire);
-                    Wait::Run {
-                        pipeline,
-                        arguments: arguments.collect::<Result<_, _>>()?,
-                    }
-                }
-            },
-        )
+        match message.event {
+            Some(Event::Approval(approval)) => approval_from_wire(approval),
+            Some(Event::DurationMicros(micros)) => Ok(Wait::Duration(Span(micros))),
+            Some(Event::Time(time)) => Ok(Wait::Time(time)),
+            Some(Event::Run(child)) => Ok(Wait::Run {
+                pipeline: child.pipeline,
+                arguments: arguments_from_wire(child.arguments)?,
+            }),
+            None => Err(malformed("a step waits for an unknown event")),
+        }
     }
+}
+
+fn approval_from_wire(approval: wire::ApprovalWait) -> Result<Wait, DecodeError> {
+    let role = Approvers::parse_role(&approval.role);
+    if role.is_none() && !approval.role.is_empty() {
+        return Err(malformed("an approval requires an unknown role"));
+    }
+    Ok(Wait::Approval {
+        message: approval.message,
+        show: approval.show,
+        timeout: approval.timeout_micros.map(Span),
+        approvers: Approvers {
+            role,
+            second_person: approval.second_person,
+        },
+    })
 }
 
 impl PollPolicy {

@@ -129,7 +129,7 @@ pub struct Hello {
     pub protocol_version: u32,
     /// Resources besides CPUs, as `memory` in bytes; sorted by name.
     pub resources: Vec<(String, u64)>,
-    /// The worker's own `--lost-after`; None: that of the coordinator.
+    /// The worker's own `--lost-after`; None uses the coordinator's setting.
     pub lost_after: Option<Span>,
     /// Why the worker takes no leases at the moment; None if it is healthy.
     pub unhealthy_reason: Option<String>,
@@ -315,7 +315,7 @@ impl StartTrial {
 /// The trials that share a user, a supervisor and caches on a worker (decision 0087).
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TenantId {
-    /// Those of a local run, or of a cluster that has only `default`.
+    /// The trials of a local run, or of a cluster that has only `default`.
     #[default]
     Unconfined,
     Confined(Namespace),
@@ -337,11 +337,11 @@ impl TenantId {
 /// Which earlier results a traced trial may return instead of running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reuse {
-    /// Those in the cache, if the task has `cache`.
+    /// Results in the cache, if the task has `cache`.
     #[default]
     Cache,
-    /// Also its own from before a retry. A step before it has run again, which may or may not have
-    /// changed its inputs.
+    /// Also the step's own result from before a retry. An earlier step has run again, which may or
+    /// may not have changed the inputs.
     OwnResult,
     /// None: the user has asked for this step to run, or its last attempt has failed.
     Nothing,

@@ -34,9 +34,10 @@ impl Outcome {
         const FIXED_LOG: usize = 40;
         const FIXED_USAGE: usize = 40;
         const FIXED_OUTPUT: usize = 24;
-        let outputs = self.outputs.iter();
-        let outputs =
-            outputs.map(|output| FIXED_OUTPUT + output.key.len() + output.value.raw_json().len());
+        let outputs = self
+            .outputs
+            .iter()
+            .map(|output| FIXED_OUTPUT + output.key.len() + output.value.raw_json().len());
         let log = if self.log.is_some() { FIXED_LOG } else { 0 };
         let usage = if self.usage.is_some() { FIXED_USAGE } else { 0 };
         FIXED + log + usage + self.last_lines.len() + outputs.sum::<usize>()

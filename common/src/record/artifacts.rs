@@ -12,10 +12,12 @@ use crate::value::Value;
 /// The artifacts among the recorded inputs or outputs of a step, in order of precedence: where
 /// several contain a path, the last one counts.
 pub fn artifacts_in(values: &[(Arc<str>, Value)]) -> Vec<Artifact> {
-    let read = |(key, value): &(Arc<str>, Value)| {
-        Artifact::from_output(key, value).map(|found| (artifact::position(value), found))
-    };
-    let mut artifacts: Vec<_> = values.iter().filter_map(read).collect();
+    let mut artifacts = Vec::new();
+    for (key, value) in values {
+        if let Some(found) = Artifact::from_output(key, value) {
+            artifacts.push((artifact::position(value), found));
+        }
+    }
     artifacts.sort_by(|(a, _), (b, _)| a.cmp(b));
     artifacts
         .into_iter()

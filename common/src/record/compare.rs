@@ -93,11 +93,7 @@ pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
     let mut changes = Vec::new();
     for step in BTreeSet::from_iter(left.keys().chain(right.keys())) {
         let [Some(old), Some(new)] = [left.get(step), right.get(step)] else {
-            let text = |parts: &StepAttributes| {
-                let mut keys = ["command", "command_type", KIND_KEY].into_iter();
-                keys.find_map(|key| Some(parts.get(key)?.text.clone()))
-            };
-            let values = [&left, &right].map(|steps| steps.get(step).and_then(text));
+            let values = [&left, &right].map(|steps| steps.get(step).and_then(step_summary));
             changes.push(DefinitionChange {
                 step: step.clone(),
                 key: None,
@@ -129,34 +125,34 @@ pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
     changes
 }
 
+/// What stands for a whole step that was added or removed: its command, or else its kind.
+fn step_summary(attributes: &StepAttributes) -> Option<String> {
+    let keys = ["command", "command_type", KIND_KEY];
+    let attribute = keys.into_iter().find_map(|key| attributes.get(key))?;
+    Some(attribute.text.clone())
+}
+
 /// Whether the same steps are in a different order. New steps are reported separately.
 fn is_reordered(values: &[Option<String>; 2]) -> bool {
-    let names = values
-        .each_ref()
-        .map(|text| text.iter().flat_map(|list| list.split(", ")).collect());
-    let [left, right]: [Vec<&str>; 2] = names;
-    let common = |names: &[&str], others: &[&str]| -> Vec<String> {
-        names
-            .iter()
-            .filter(|name| others.contains(name))
-            .map(|name| name.to_string())
-            .collect()
+    let [Some(left), Some(right)] = values else {
+        return false;
     };
-    common(&left, &right) != common(&right, &left)
+    let left: Vec<&str> = left.split(", ").collect();
+    let right: Vec<&str> = right.split(", ").collect();
+    let shared_in_left = left.iter().filter(|name| right.contains(name));
+    let shared_in_right = right.iter().filter(|name| left.contains(name));
+    !shared_in_left.eq(shared_in_right)
 }
 
 /// The path of a step with `*` in place of the numbers of items and iterations.
 pub fn wildcard_path(path: &str) -> String {
-    let is_number = |key: &str| key.bytes().all(|byte| byte.is_ascii_digit());
-    let parts = path.split('.').enumerate();
-    let parts = parts.map(|(index, part)| {
-        if index % 2 == 1 && is_number(part) {
-            "*"
-        } else {
-            part
-        }
-    });
-    parts.collect::<Vec<_>>().join(".")
+    let mut parts = Vec::new();
+    for (index, part) in path.split('.').enumerate() {
+        let is_frame_key = index % 2 == 1;
+        let is_number = part.bytes().all(|byte| byte.is_ascii_digit());
+        parts.push(if is_frame_key && is_number { "*" } else { part });
+    }
+    parts.join(".")
 }
 
 /// The digest of the container image in which a step ran.
@@ -177,17 +173,16 @@ pub fn compare_outputs(
     pairs: Vec<StepPair<'_>>,
     lister: &dyn ArtifactLister,
 ) -> Result<Vec<(Arc<str>, Outputs)>, Error> {
-    let step = |(path, pair): StepPair<'_>| {
-        Ok((
-            path.clone(),
-            compare_step(pair, &|| varying_outputs(graph, path), lister)?,
-        ))
-    };
-    pairs.into_iter().map(step).collect()
+    let mut steps = Vec::new();
+    for (path, pair) in pairs {
+        let outputs = compare_step(pair, &|| varying_outputs(graph, path), lister)?;
+        steps.push((path.clone(), outputs));
+    }
+    Ok(steps)
 }
 
 /// A directory is one output if it is the same, or if its listing is unavailable. Otherwise the
-/// files that differ are.
+/// differing files in it are one output each.
 fn compare_step(
     pair: [Option<&NodeRecord>; 2],
     varies: &dyn Fn() -> Vec<PathPattern>,
@@ -198,7 +193,8 @@ fn compare_step(
     let names = left
         .keys()
         .chain(right.keys().filter(|name| !left.contains_key(*name)));
-    let output = |name: &String| {
+    let mut outputs = Outputs::new();
+    for name in names {
         let values = [&left, &right].map(|side| side.get(name).cloned());
         let output = if values[0] == values[1] {
             OutputComparison::Same
@@ -207,14 +203,9 @@ fn compare_step(
         } else {
             OutputComparison::Different(values)
         };
-        (name.clone(), output)
-    };
+        outputs.push((name.clone(), output));
+    }
 
-    let mut outputs: Outputs = names.map(output).collect();
-    let is_differing_artifact = |(name, output): &(String, OutputComparison)| {
-        // A pattern such as `out/*` matches the name `out/`, but not every file below it.
-        name.starts_with(FILE_PREFIX) && *output != OutputComparison::Same
-    };
     let Some(first) = outputs.iter().position(is_differing_artifact) else {
         return Ok(outputs);
     };
@@ -234,7 +225,13 @@ fn compare_step(
     Ok(outputs)
 }
 
-/// The files that differ. Those that are expected to vary count as one output.
+/// Includes artifacts that are declared to vary: a pattern such as `out/*` matches the name `out/`,
+/// but not every file below it.
+fn is_differing_artifact((name, output): &(String, OutputComparison)) -> bool {
+    name.starts_with(FILE_PREFIX) && *output != OutputComparison::Same
+}
+
+/// The files that differ. Files that are expected to vary count as one output.
 fn compare_files(
     sides: [&[Artifact]; 2],
     varies: &[PathPattern],
@@ -299,7 +296,7 @@ pub fn describe_value(value: &Value) -> String {
     let described = data::replace_references(value, |reference| {
         Some(Value::text(&describe_content(reference)))
     });
-    // Different objects can have the same view.
+    // The hash tells apart different objects that have the same view.
     let described = python_objects::replace_objects(&described, |view, object| {
         let view = Value::from_raw_json(view).unquoted();
         let hash = Digest::of(object.as_bytes());
@@ -310,11 +307,10 @@ pub fn describe_value(value: &Value) -> String {
 
 fn value_attributes(values: &[(Arc<str>, Value)], prefix: &str) -> Attributes {
     let mut attributes = Attributes::new();
-    for (name, value) in values
-        .iter()
-        .filter(|(name, _)| OutputKind::Parameter.matches(name))
-    {
-        attributes.insert(format!("{prefix}{name}"), describe_value(value));
+    for (name, value) in values {
+        if OutputKind::Parameter.matches(name) {
+            attributes.insert(format!("{prefix}{name}"), describe_value(value));
+        }
     }
 
     for artifact in artifacts_in(values) {
@@ -351,11 +347,9 @@ fn result_attributes(node: Option<&NodeRecord>) -> Attributes {
     };
     let mut attributes = value_attributes(&node.outputs, "output ");
     for (output, value) in &node.outputs {
-        // A returned metric is a value, too.
-        let is_metric_only = |name: &str| !attributes.contains_key(&format!("output {name}"));
-        if let Some(name) = OutputKind::Metric
-            .name_in(output)
-            .filter(|name| is_metric_only(name))
+        // A returned metric is already listed as an output, and must not appear twice.
+        if let Some(name) = OutputKind::Metric.name_in(output)
+            && !attributes.contains_key(&format!("output {name}"))
         {
             attributes.insert(format!("metric {name}"), value.raw_json().to_owned());
         }

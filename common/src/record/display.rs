@@ -135,19 +135,18 @@ pub fn format_amount(name: &str, amount: u64) -> String {
 /// Formats the requirements of a step: `1 CPU, 2 GPUs and zone=a`.
 pub fn format_requirements(cpu_millis: u32, placement: &Placement) -> String {
     let mut requirements = vec![format_cpus(u64::from(cpu_millis))];
-    requirements.extend(
-        placement
-            .amounts
-            .iter()
-            .map(|(name, amount)| format_amount(name, *amount)),
-    );
-    let labels = placement.requires.iter().filter(|(key, _)| key != LIFETIME);
-    requirements.extend(
-        labels.map(|(key, value)| match SecretLocation::from_label(key) {
+    for (name, amount) in &placement.amounts {
+        requirements.push(format_amount(name, *amount));
+    }
+    for (key, value) in &placement.requires {
+        if key == LIFETIME {
+            continue;
+        }
+        requirements.push(match SecretLocation::from_label(key) {
             Some((_, secret)) => format!("the secret `{secret}`"),
             None => format!("{key}={value}"),
-        }),
-    );
+        });
+    }
     match requirements.pop() {
         Some(last) if !requirements.is_empty() => format!("{} and {last}", requirements.join(", ")),
         last => last.unwrap_or_default(),

@@ -32,16 +32,14 @@ impl AttemptRecord {
 /// line that is labelled as an error, and then the last line. A process that was killed had no
 /// chance to say why, so its ordinary output does not count.
 fn error_line(last_lines: &str, was_killed: bool) -> &str {
-    let lines = || {
-        last_lines
-            .lines()
-            .filter(|line| !line.trim().is_empty() && !line.starts_with(WARNING))
-    };
+    let mut lines = last_lines
+        .lines()
+        .filter(|line| !line.trim().is_empty() && !line.starts_with(WARNING));
 
     // The rest of a long message, hints and buffered standard output can follow an exception.
     let mut exception = None;
     let mut is_in_traceback = false;
-    for line in lines() {
+    for line in lines.clone() {
         if line.starts_with(PYTHON_FRAME) {
             exception = None;
             is_in_traceback = true;
@@ -51,32 +49,29 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
         }
     }
 
-    let last = lines().next_back();
-    let reported = || {
-        if was_killed {
-            return None;
-        }
-        lines().rfind(|line| has_error_label(line)).or(last)
-    };
+    if let Some(exception) = exception {
+        return exception.trim();
+    }
 
-    let own_message = last.filter(|line| line.starts_with(OWN_MESSAGE));
-    exception
-        .or(own_message)
-        .or_else(reported)
-        .unwrap_or_default()
-        .trim()
+    let last = lines.clone().next_back().unwrap_or_default();
+    if last.starts_with(OWN_MESSAGE) {
+        return last.trim();
+    }
+    if was_killed {
+        return "";
+    }
+    let labelled = lines.rfind(|line| has_error_label(line));
+    labelled.unwrap_or(last).trim()
 }
 
 /// Whether a line has a log level such as `ERROR`, or a label such as `fatal:` or `TypeError:`.
 fn has_error_label(line: &str) -> bool {
     line.split_whitespace().any(|word| {
         let name = word.trim_matches(['[', ']', ':']);
-        let is_label = || {
-            matches!(name, "error" | "fatal" | "panic")
-                || name.ends_with("Error")
-                || name.ends_with("Exception")
-        };
-        matches!(name, "ERROR" | "FATAL" | "CRITICAL") || (word.ends_with(':') && is_label())
+        let is_label = matches!(name, "error" | "fatal" | "panic")
+            || name.ends_with("Error")
+            || name.ends_with("Exception");
+        matches!(name, "ERROR" | "FATAL" | "CRITICAL") || (word.ends_with(':') && is_label)
     })
 }
 

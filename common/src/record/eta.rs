@@ -25,16 +25,16 @@ pub enum Eta {
 
 /// None if the run has ended, or if too few runs of its pipeline have succeeded.
 pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Eta> {
-    let is_comparable = |other: &&RunSummary| {
+    let mut durations = Vec::new();
+    for other in earlier {
         // The duration of a retry says nothing about a whole run.
-        other.status == RunStatus::Succeeded && other.generation == 0 && other.run_id != run.run_id
-    };
-    let duration_of = |other: &RunSummary| Some(other.ended_at?.since(other.submitted_at));
-    let mut durations: Vec<Span> = earlier
-        .iter()
-        .filter(is_comparable)
-        .filter_map(duration_of)
-        .collect();
+        let is_comparable = other.status == RunStatus::Succeeded
+            && other.generation == 0
+            && other.run_id != run.run_id;
+        if is_comparable && let Some(ended_at) = other.ended_at {
+            durations.push(ended_at.since(other.submitted_at));
+        }
+    }
     let runs = durations.len();
     if run.status != RunStatus::Running || run.generation > 0 || runs < RUNS_MIN {
         return None;

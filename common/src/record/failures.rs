@@ -28,38 +28,42 @@ impl FailedStep {
 
     /// Whether the failure does not fail the run, as far as is known yet.
     pub fn is_handled(&self, graph: &Graph, index: &StepIndex<'_>) -> bool {
-        let composites = self
-            .frames
-            .iter()
-            .map(|(frame, status)| (frame.composite(), *status));
-        let mut steps = composites.chain([(&*self.node.path, NodeStatus::Failed)]);
-        let handles = |(path, status): (&str, NodeStatus)| {
-            let Some((section, node)) = index.locate(path) else {
-                return false;
-            };
-            let section = graph.section(section);
-            let may_tolerate = matches!(section.kind(node), NodeKind::Composite(composite)
-                if graph.composite(composite).allowance().is_some());
-            (may_tolerate && !status.has_ended()) || recovers(section, node)
-        };
-        self.is_tolerated() || steps.any(handles)
+        if self.is_tolerated() {
+            return true;
+        }
+        for (frame, status) in &self.frames {
+            if handles_failure(graph, index, frame.composite(), *status) {
+                return true;
+            }
+        }
+        handles_failure(graph, index, &self.node.path, NodeStatus::Failed)
     }
+}
+
+/// Whether the step at `path` recovers from a failure, or is a map that may still tolerate it.
+fn handles_failure(graph: &Graph, index: &StepIndex<'_>, path: &str, status: NodeStatus) -> bool {
+    let Some((number, node)) = index.locate(path) else {
+        return false;
+    };
+    let section = graph.section(number);
+    if let NodeKind::Composite(composite) = section.kind(node)
+        && graph.composite(composite).allowance().is_some()
+        && !status.has_ended()
+    {
+        return true;
+    }
+    recovers(section, node)
 }
 
 /// Whether a node has an `on_failure` that does not lead to a `fail` terminal.
 fn recovers(section: &Section, node: NodeNo) -> bool {
-    let follow = |node: NodeNo, kind: EdgeKind| {
-        section
-            .edges(node)
-            .iter()
-            .find(|edge| edge.0 == kind)
-            .map(|(_, target)| target)
+    let Some(mut last) = section.successor(node, EdgeKind::OnFailure) else {
+        return false;
     };
-    let handler = follow(node, EdgeKind::OnFailure);
-    let chain = std::iter::successors(handler, |node| follow(*node, EdgeKind::Next));
-    chain
-        .last()
-        .is_some_and(|last| section.kind(last) != NodeKind::Fail)
+    while let Some(next) = section.successor(last, EdgeKind::Next) {
+        last = next;
+    }
+    section.kind(last) != NodeKind::Fail
 }
 
 /// Finds the failed steps in the entries of a run log.

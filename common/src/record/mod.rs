@@ -232,13 +232,17 @@ impl NodeRecord {
     /// The snapshot of an attempt, by default of the last: the one in whose copy it ran, or that of
     /// the working tree. None if the project was not recorded.
     pub fn code_snapshot(&self, context: &RunContext, attempt: Option<u32>) -> Option<Digest> {
-        let attempt = attempt.map_or(self.attempts.last(), |number| self.attempt(number));
-        // Results from `--use-cached` have no attempts, and match the first snapshot.
-        let reused = (self.status == NodeStatus::Succeeded).then_some(WallTime(0));
-        context.snapshot_at(
-            &self.path,
-            attempt.map(|attempt| attempt.started_at).or(reused),
-        )
+        let record = match attempt {
+            Some(number) => self.attempt(number),
+            None => self.attempts.last(),
+        };
+        let started_at = match record {
+            Some(record) => Some(record.started_at),
+            // Results from `--use-cached` have no attempts, and match the first snapshot.
+            None if self.status == NodeStatus::Succeeded => Some(WallTime(0)),
+            None => None,
+        };
+        context.snapshot_at(&self.path, started_at)
     }
 
     /// The one of a run's `identities` that describes the code of an attempt.
@@ -249,17 +253,15 @@ impl NodeRecord {
         attempt: &AttemptRecord,
     ) -> Option<&'a CodeIdentity> {
         let snapshot = context.snapshot_at(&self.path, Some(attempt.started_at));
-        let candidates = || {
-            identities
-                .iter()
-                .filter(|identity| identity.snapshot == snapshot)
-        };
+        let mut candidates = identities
+            .iter()
+            .filter(|identity| identity.snapshot == snapshot);
+        let first = candidates.next()?;
         let is_running = attempt.status == AttemptStatus::Running;
         let end = attempt.started_at.plus(attempt.duration);
-        // The clock of a worker may be behind that of the client.
-        candidates()
-            .rfind(|identity| is_running || identity.since < end)
-            .or_else(|| candidates().next())
+        // The first identity applies whatever its time: a worker's clock may lag the client's.
+        let later = candidates.rfind(|identity| is_running || identity.since < end);
+        Some(later.unwrap_or(first))
     }
 
     /// The number of the last attempt; 0 if there was none.

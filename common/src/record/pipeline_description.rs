@@ -156,28 +156,17 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
         }
     };
 
-    let is_needed = |other: &NodeNo| {
-        section
-            .edges(*other)
-            .iter()
-            .any(|edge| edge == (EdgeKind::Needs, node))
-    };
-
-    let needs = section
-        .nodes()
-        .filter(is_needed)
-        .map(|other| section.name(other));
-    add("needs", Vec::from_iter(needs).join(", "));
-    let handler = section
-        .edges(node)
-        .iter()
-        .find(|(kind, _)| *kind == EdgeKind::OnFailure);
-    add(
-        "on_failure",
-        handler
-            .map_or("", |(_, target)| section.name(target))
-            .to_owned(),
-    );
+    let mut needs = Vec::new();
+    for other in section.nodes() {
+        let edges = section.edges(other);
+        if edges.iter().any(|edge| edge == (EdgeKind::Needs, node)) {
+            needs.push(section.name(other));
+        }
+    }
+    add("needs", needs.join(", "));
+    if let Some(handler) = section.successor(node, EdgeKind::OnFailure) {
+        add("on_failure", section.name(handler).to_owned());
+    }
     describe_condition(graph, number, node, &mut add);
     match section.kind(node) {
         NodeKind::Task(index) => task_settings(graph.task(index), &mut add),
@@ -224,13 +213,9 @@ fn composite_settings(composite: &Composite, add: &mut impl FnMut(&str, String))
         add("index_as", index_as.clone().unwrap_or_default());
     }
 
-    add(
-        "max_parallel",
-        composite
-            .max_parallel()
-            .map(|max| max.to_string())
-            .unwrap_or_default(),
-    );
+    if let Some(max) = composite.max_parallel() {
+        add("max_parallel", max.to_string());
+    }
     if composite.fail_fast {
         add("fail_fast", "true".to_owned());
     }
@@ -313,17 +298,18 @@ fn describe_items(items: &[Json]) -> String {
 }
 
 fn describe_arguments(arguments: &[StepArgument]) -> String {
-    let describe_argument = |argument: &StepArgument| match argument {
-        StepArgument::Value { name, value } => {
-            format!("{name}: {}", describe_value(value))
-        }
-        StepArgument::Parameter { name, from } => format!("{name}: ${from}"),
-    };
     arguments
         .iter()
         .map(describe_argument)
         .collect::<Vec<_>>()
         .join(", ")
+}
+
+fn describe_argument(argument: &StepArgument) -> String {
+    match argument {
+        StepArgument::Value { name, value } => format!("{name}: {}", describe_value(value)),
+        StepArgument::Parameter { name, from } => format!("{name}: ${from}"),
+    }
 }
 
 fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
@@ -341,19 +327,17 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
                 }
             }
 
-            let options = [
-                ("iterate_as", items.iterate_as.clone()),
-                ("glob", items.glob.clone()),
-                ("batch", items.batch.map(|size| size.to_string())),
-                (
-                    "allow_failures",
-                    allowance.as_ref().map(ToString::to_string),
-                ),
-            ];
-            for (key, value) in options {
-                if let Some(value) = value {
-                    add(key, value);
-                }
+            if let Some(name) = &items.iterate_as {
+                add("iterate_as", name.clone());
+            }
+            if let Some(glob) = &items.glob {
+                add("glob", glob.clone());
+            }
+            if let Some(size) = items.batch {
+                add("batch", size.to_string());
+            }
+            if let Some(allowance) = allowance {
+                add("allow_failures", allowance.to_string());
             }
             "map"
         }

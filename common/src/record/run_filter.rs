@@ -48,19 +48,28 @@ pub struct RunPage {
 impl ListRunsQuery {
     /// Applies every filter except `parameters`, which a summary does not have.
     pub fn matches(&self, run: &RunSummary) -> bool {
-        // A retried run has two start times.
-        let mut submit_times = run.first_submitted_at.into_iter().chain([run.submitted_at]);
         (self.statuses.is_empty() || self.statuses.contains(&run.status))
             && (self.states.is_empty() || self.states.contains(&run.state()))
-            && (self.pipeline.is_empty()
-                || self.pipeline == run.pipeline
-                || (self.match_file_names && run.is_of_pipeline(&self.pipeline)))
+            && (self.pipeline.is_empty() || self.matches_pipeline(run))
             && (self.tag.is_empty() || self.tag == run.tag)
-            && submit_times.any(|at| {
-                self.since.is_none_or(|since| at >= since)
-                    && self.until.is_none_or(|until| at < until)
-            })
+            && self.matches_time(run)
             && (self.search.is_empty() || self.matches_search(run))
+    }
+
+    fn matches_pipeline(&self, run: &RunSummary) -> bool {
+        if self.match_file_names {
+            run.is_of_pipeline(&self.pipeline)
+        } else {
+            self.pipeline == run.pipeline
+        }
+    }
+
+    /// A retried run matches by its first or its latest submission.
+    fn matches_time(&self, run: &RunSummary) -> bool {
+        let mut submit_times = run.first_submitted_at.into_iter().chain([run.submitted_at]);
+        submit_times.any(|at| {
+            self.since.is_none_or(|since| at >= since) && self.until.is_none_or(|until| at < until)
+        })
     }
 
     fn matches_search(&self, run: &RunSummary) -> bool {

@@ -137,7 +137,7 @@ impl FrameCounts {
         };
     }
 
-    /// Returns how many of the frames count. That of a reducer, which follows the items, does not.
+    /// Returns how many frames were counted. A reducer's frame, which follows the items, is not.
     pub fn add(&mut self, status: NodeStatus, frames: u32) -> u32 {
         let frames = frames.min(self.remaining);
         self.remaining -= frames;
@@ -186,24 +186,25 @@ impl RepeatedFrames {
     pub fn unfold(&self) -> impl Iterator<Item = (FrameRecord, Vec<NodeRecord>)> + '_ {
         (0..self.count).map(|index| {
             let path: Arc<str> = format!("{}.{}", self.composite, self.first_index + index).into();
-            let nodes = self.nodes.iter().map(|node| NodeRecord {
-                path: format!("{path}.{}", node.path).into(),
-                ..node.clone()
-            });
-            let nodes = nodes.collect();
+            let nodes = self
+                .nodes
+                .iter()
+                .map(|node| NodeRecord {
+                    path: format!("{path}.{}", node.path).into(),
+                    ..node.clone()
+                })
+                .collect();
             let label = self
                 .labels
                 .get(index as usize)
                 .cloned()
                 .unwrap_or_else(|| "".into());
-            (
-                FrameRecord {
-                    path,
-                    label,
-                    status: self.status,
-                },
-                nodes,
-            )
+            let frame = FrameRecord {
+                path,
+                label,
+                status: self.status,
+            };
+            (frame, nodes)
         })
     }
 }
@@ -263,24 +264,12 @@ impl FrameFolder {
 
     pub fn finish(&mut self, out: &mut Vec<RunLogEntry>) {
         self.close_frame(out);
-        out.extend(
-            self.repeated
-                .take()
-                .map(unfold_single)
-                .into_iter()
-                .flatten(),
-        );
+        self.flush_repeated(out);
     }
 
     /// Gives up folding the open frame, because it holds a composite.
     fn spill(&mut self, out: &mut Vec<RunLogEntry>) {
-        out.extend(
-            self.repeated
-                .take()
-                .map(unfold_single)
-                .into_iter()
-                .flatten(),
-        );
+        self.flush_repeated(out);
         if let Some((frame, nodes)) = self.frame.take() {
             out.push(RunLogEntry::Frame(frame));
             out.extend(nodes.into_iter().map(RunLogEntry::Node));
@@ -295,7 +284,8 @@ impl FrameFolder {
             && continues_fold(repeated, &frame, &mut nodes)
         {
             repeated.count += 1;
-            return repeated.labels.push(frame.label);
+            repeated.labels.push(frame.label);
+            return;
         }
 
         match fold(&frame, &nodes) {
@@ -319,13 +309,14 @@ impl FrameFolder {
                 return;
             }
         }
-        out.extend(
-            self.repeated
-                .replace(next)
-                .map(unfold_single)
-                .into_iter()
-                .flatten(),
-        );
+        self.flush_repeated(out);
+        self.repeated = Some(next);
+    }
+
+    fn flush_repeated(&mut self, out: &mut Vec<RunLogEntry>) {
+        if let Some(repeated) = self.repeated.take() {
+            out.extend(unfold_single(repeated));
+        }
     }
 }
 
@@ -343,17 +334,23 @@ fn continues_fold(
     let number = key
         .filter(|key| !key.starts_with(['0', '+']))
         .and_then(|key| key.parse().ok());
-    let is_same = |(node, expected): (&mut NodeRecord, &NodeRecord)| {
-        let path = std::mem::replace(&mut node.path, expected.path.clone());
-        let is_same = node == expected && path[frame.path.len() + 1..] == *expected.path;
-        node.path = path;
-        is_same && node.exported.is_empty()
-    };
-
     number.is_some_and(|number| repeated.first_index.checked_add(repeated.count) == Some(number))
         && (1..FOLDED_FRAMES_MAX as usize).contains(&repeated.labels.len())
-        && (repeated.status, repeated.nodes.len()) == (frame.status, nodes.len())
-        && nodes.iter_mut().zip(&repeated.nodes).all(is_same)
+        && repeated.status == frame.status
+        && repeated.nodes.len() == nodes.len()
+        && nodes
+            .iter_mut()
+            .zip(&repeated.nodes)
+            .all(|(node, folded)| matches_folded_node(node, frame, folded))
+}
+
+/// Whether a node of `frame` equals a folded node, whose path is relative. Leaves `node` unchanged.
+fn matches_folded_node(node: &mut NodeRecord, frame: &FrameRecord, folded: &NodeRecord) -> bool {
+    // Swapping the path out lets `==` compare all other fields without a copy of the node.
+    let path = std::mem::replace(&mut node.path, folded.path.clone());
+    let is_same = node == folded && path[frame.path.len() + 1..] == *folded.path;
+    node.path = path;
+    is_same && node.exported.is_empty()
 }
 
 /// Turns a folded entry of one frame back into that frame.
@@ -389,9 +386,8 @@ fn fold(frame: &FrameRecord, nodes: &[NodeRecord]) -> Option<RepeatedFrames> {
         .parse()
         .ok()
         .filter(|number: &u32| number.to_string() == key)?;
-    let name = |node: &NodeRecord| Arc::from(&node.path[frame.path.len() + 1..]);
     let nodes = nodes.iter().map(|node| NodeRecord {
-        path: name(node),
+        path: Arc::from(&node.path[frame.path.len() + 1..]),
         ..node.clone()
     });
     Some(RepeatedFrames {

@@ -42,7 +42,7 @@ impl Submission {
         context.other_initiators.clear();
         context.clear_snapshot_overrides();
 
-        // They concern the attempts of the recorded run.
+        // Changes of the working tree concern only the attempts of the recorded run.
         context
             .code_identities
             .retain(|identity| !identity.is_change);

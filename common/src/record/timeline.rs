@@ -93,8 +93,10 @@ pub fn timeline<E>(
 
     builder.compute_ready_times();
     builder.mark_critical_path();
-    let rows = builder.rows.into_iter().zip(builder.is_candidate);
-    let mut rows: Vec<_> = rows
+    let mut rows: Vec<_> = builder
+        .rows
+        .into_iter()
+        .zip(builder.is_candidate)
         .filter_map(|(row, is_kept)| is_kept.then_some(row))
         .collect();
     if query.failed_first {
@@ -289,18 +291,13 @@ impl<'a> TimelineBuilder<'a> {
                     ..node_row(node, self.generation_start)
                 }
             }
-            RunLogEntry::Frame(frame) => {
-                let label = frame.label;
-                let status = frame.status;
-                let kind = StepKind::Frame;
-                TimelineRow {
-                    path: frame.path,
-                    label,
-                    status,
-                    kind,
-                    ..TimelineRow::default()
-                }
-            }
+            RunLogEntry::Frame(frame) => TimelineRow {
+                path: frame.path,
+                label: frame.label,
+                status: frame.status,
+                kind: StepKind::Frame,
+                ..TimelineRow::default()
+            },
             RunLogEntry::Repeated(_) => return,
         });
     }
@@ -316,8 +313,8 @@ impl<'a> TimelineBuilder<'a> {
     /// Marks the critical rows. There are none unless every frame around them is critical.
     fn mark_critical_path(&mut self) {
         for (depth, level) in self.levels.iter().enumerate() {
-            let is_critical = critical_nodes(level.graph, level.number, &level.node_ends);
-            let is_critical = |node: NodeNo| is_critical[node.0 as usize];
+            let critical = critical_nodes(level.graph, level.number, &level.node_ends);
+            let is_critical = |node: NodeNo| critical[node.0 as usize];
             match (level.composite_node, self.levels.get(depth + 1)) {
                 (Some(composite), _) if !is_critical(composite) => return,
                 (_, Some(inner)) if !level.is_critical_frame(inner.path) => return,
@@ -377,15 +374,13 @@ impl<'a> TimelineBuilder<'a> {
             // Until a worker reports when an attempt started, assume that it started when it was
             // ready.
             let assumed_start = row.ready_at.unwrap_or(self.submitted_at);
-            let unknown = row
-                .attempts
-                .iter_mut()
-                .map(|attempt| &mut attempt.started_at);
-            for started_at in unknown
-                .chain(&mut row.started_at)
-                .filter(|started_at| started_at.0 <= 0)
-            {
-                *started_at = assumed_start;
+            for attempt in &mut row.attempts {
+                if attempt.started_at.0 <= 0 {
+                    attempt.started_at = assumed_start;
+                }
+            }
+            if row.started_at.is_some_and(|started_at| started_at.0 <= 0) {
+                row.started_at = Some(assumed_start);
             }
 
             // A part with only waits has no attempt that gives its start.
@@ -432,13 +427,13 @@ impl<'a> Level<'a> {
         if next.0 < self.section.len() && self.section.name(next) == name {
             return Some(next);
         }
-        let named = || {
+        let by_name = self.nodes.get_or_init(|| {
             self.section
                 .nodes()
                 .map(|node| (self.section.name(node), node))
                 .collect()
-        };
-        self.nodes.get_or_init(named).get(name).copied()
+        });
+        by_name.get(name).copied()
     }
 
     /// The end of a step that has waited without a process.
@@ -518,14 +513,11 @@ impl<'a> Level<'a> {
             .nodes()
             .filter(|node| pending_edges[node.0 as usize] == 0);
         let mut next: Vec<NodeNo> = heads.collect();
-        let ends_section = |node: &NodeNo| {
-            self.graph
-                .condition(self.number, *node)
-                .is_some_and(|condition| condition.ends_section)
-        };
 
-        let all = self.section.nodes().filter(|node| !ends_section(node));
-        let last = all.filter_map(|node| self.ends[node.0 as usize]).max();
+        // A finalizer without `needs` waits for all regular steps, although it has no edges.
+        let ends_section = |node: &NodeNo| self.graph.ends_section(self.number, *node);
+        let regular = self.section.nodes().filter(|node| !ends_section(node));
+        let last = regular.filter_map(|node| self.ends[node.0 as usize]).max();
         for node in self.section.nodes().filter(ends_section) {
             ready[node.0 as usize] = last.unwrap_or(start);
         }
@@ -582,10 +574,13 @@ fn start_time(node: &NodeRecord, generation_start: WallTime) -> Option<WallTime>
 }
 
 fn end_time(node: &NodeRecord) -> Option<WallTime> {
-    node.deciding_attempt()
-        .map(|last| last.started_at.plus(last.duration))
-        .or(node.approval.as_ref().map(|decision| decision.decided_at))
-        .or(node.wait_ended_at)
+    if let Some(attempt) = node.deciding_attempt() {
+        return Some(attempt.started_at.plus(attempt.duration));
+    }
+    if let Some(decision) = &node.approval {
+        return Some(decision.decided_at);
+    }
+    node.wait_ended_at
 }
 
 #[cfg(test)]

@@ -56,25 +56,27 @@ pub fn is_transport_error(status: &Status) -> bool {
 
 /// Extracts the error from a status, or builds one from its code and message.
 pub fn from_status(status: &Status) -> Error {
-    let embedded = RichStatus::decode(status.details()).ok().and_then(|rich| {
-        let detail = rich
-            .details
-            .into_iter()
-            .find(|detail| detail.type_url == ERROR_URL)?;
-        v1::Error::decode(&*detail.value).ok()
-    });
-    let Some(message) = embedded else {
-        let code = match status.code() {
-            _ if is_transport_error(status) => Code::Unreachable,
-            tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => Code::Forbidden,
-            tonic::Code::NotFound => Code::NotFound,
-            tonic::Code::Unimplemented => Code::Newer,
-            tonic::Code::InvalidArgument => Code::Usage,
-            _ => Code::Internal,
-        };
-        return Error::new(code, status.message());
+    if let Some(message) = embedded_error(status) {
+        return message.into();
+    }
+    let code = match status.code() {
+        _ if is_transport_error(status) => Code::Unreachable,
+        tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => Code::Forbidden,
+        tonic::Code::NotFound => Code::NotFound,
+        tonic::Code::Unimplemented => Code::Newer,
+        tonic::Code::InvalidArgument => Code::Usage,
+        _ => Code::Internal,
     };
-    message.into()
+    Error::new(code, status.message())
+}
+
+fn embedded_error(status: &Status) -> Option<v1::Error> {
+    let rich = RichStatus::decode(status.details()).ok()?;
+    let detail = rich
+        .details
+        .into_iter()
+        .find(|detail| detail.type_url == ERROR_URL)?;
+    v1::Error::decode(&*detail.value).ok()
 }
 
 impl From<v1::Error> for Error {

@@ -39,7 +39,7 @@ macro_rules! wire_struct {
     ($ours:ident <=> $wire:ident {
         $($field:ident $(=> $renamed:ident)? $(with $module:ident)?,)+
     }) => {
-        // Of each pair, the first that is present counts.
+        // Each `[…]` holds an optional override and then its default. `@rows` uses the first.
         $crate::convert::fields::wire_struct! {
             @rows $ours $wire $({ $field [$($renamed)? $field] [$($module)? plain] })+
         }

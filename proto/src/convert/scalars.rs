@@ -327,7 +327,7 @@ pub fn enforcement_to_wire(enforcement: Enforcement) -> i32 {
     })
 }
 
-/// It is only displayed, so an unknown mechanism is no reason to refuse a message.
+/// An unknown mechanism becomes `None` instead of an error, because the value is only displayed.
 pub fn enforcement_from_wire(number: i32) -> Enforcement {
     match v1::Enforcement::try_from(number).unwrap_or_default() {
         v1::Enforcement::Unspecified => Enforcement::None,

@@ -7,7 +7,7 @@ use dagmar_common::context::PrecedingSteps;
 use dagmar_common::graph::{
     ParameterKinds, Task, decode_kinds, decode_task, encode_kinds, encode_task,
 };
-use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
+use dagmar_common::ids::{Digest, Fence, LogIndex, NodeNo, RunId, RunNo};
 use dagmar_common::lease::{MapNames, PrecedingResults, Reuse, StartTrial, TrialName};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::scope::{Scope, ValueView};
@@ -108,18 +108,20 @@ impl StartEncoder {
         v1::StartTrials { entries }
     }
 
-    /// A task belongs to one graph, and so do its declared types.
+    /// Returns the slot of the task, and defines it if it is new. The declared types share the
+    /// slot, because a task belongs to only one graph.
     fn task(&mut self, start: &StartTrial, entries: &mut Vec<v1::StartEntry>) -> u32 {
-        self.tasks.find(&start.task).unwrap_or_else(|| {
-            let slot = self.tasks.allocate(&start.task);
-            let definition = v1::TaskDefinition {
-                slot,
-                task: encode_task(&start.task),
-                declared_types: encode_kinds(&start.kinds),
-            };
-            entries.push(entry(v1::start_entry::Entry::Task(definition)));
-            slot
-        })
+        if let Some(slot) = self.tasks.find(&start.task) {
+            return slot;
+        }
+        let slot = self.tasks.allocate(&start.task);
+        let definition = v1::TaskDefinition {
+            slot,
+            task: encode_task(&start.task),
+            declared_types: encode_kinds(&start.kinds),
+        };
+        entries.push(entry(v1::start_entry::Entry::Task(definition)));
+        slot
     }
 
     /// Underlying scopes come first, since a definition refers only to earlier ones.
@@ -142,9 +144,15 @@ impl StartEncoder {
 /// Values keyed by pointer. An entry keeps its value alive, so its address is not reused.
 struct Slots<T> {
     by_address: HashMap<usize, u32>,
-    entries: Vec<(Arc<T>, bool)>,
+    entries: Vec<Slot<T>>,
     /// The clock hand: the next candidate for eviction.
     hand: usize,
+}
+
+struct Slot<T> {
+    value: Arc<T>,
+    /// Whether the value was found since the clock hand last passed it.
+    was_used: bool,
 }
 
 impl<T> Default for Slots<T> {
@@ -160,23 +168,28 @@ impl<T> Default for Slots<T> {
 impl<T> Slots<T> {
     fn find(&mut self, value: &Arc<T>) -> Option<u32> {
         let slot = *self.by_address.get(&address(value))?;
-        self.entries[slot as usize].1 = true;
+        self.entries[slot as usize].was_used = true;
         Some(slot)
     }
 
     /// A free slot, else one that was not used since the hand last passed it.
     fn allocate(&mut self, value: &Arc<T>) -> u32 {
+        let new = Slot {
+            value: value.clone(),
+            was_used: false,
+        };
         let slot = if self.entries.len() < SLOTS {
-            self.entries.push((value.clone(), false));
+            self.entries.push(new);
             self.entries.len() - 1
         } else {
-            while std::mem::take(&mut self.entries[self.hand].1) {
+            while self.entries[self.hand].was_used {
+                self.entries[self.hand].was_used = false;
                 self.hand = (self.hand + 1) % SLOTS;
             }
             let slot = self.hand;
             self.hand = (slot + 1) % SLOTS;
-            let (evicted, _) = std::mem::replace(&mut self.entries[slot], (value.clone(), false));
-            self.by_address.remove(&address(&evicted));
+            let evicted = std::mem::replace(&mut self.entries[slot], new);
+            self.by_address.remove(&address(&evicted.value));
             slot
         };
         self.by_address.insert(address(value), slot as u32);
@@ -230,8 +243,8 @@ impl StartDecoder {
                 v1::start_entry::Entry::Task(definition) => {
                     let task =
                         decode_task(&definition.task).map_err(|_| MalformedMessage("task"))?;
-                    let kinds = decode_kinds(&definition.declared_types);
-                    let kinds = kinds.map_err(|_| MalformedMessage("declared types"))?;
+                    let kinds = decode_kinds(&definition.declared_types)
+                        .map_err(|_| MalformedMessage("declared types"))?;
                     define_slot(
                         &mut self.tasks,
                         definition.slot,
@@ -259,18 +272,10 @@ impl StartDecoder {
         }
 
         let names = trial.lists.into_iter().zip(trial.items);
-        let split = |names: String| {
-            names
-                .split_terminator(NAME_SEPARATOR)
-                .map(Arc::from)
-                .collect()
-        };
-
         let maps = names.map(|(lists, items)| MapNames {
-            lists: split(lists),
-            items: split(items),
+            lists: split_names(&lists),
+            items: split_names(&items),
         });
-        let snapshot = |bytes: &[u8]| (!bytes.is_empty()).then(|| digest(bytes)).transpose();
         Ok(StartTrial {
             fence: Fence(trial.fence),
             name: TrialName {
@@ -291,13 +296,13 @@ impl StartDecoder {
             task,
             scope: self.scope(required(trial.scope, "scope")?)?,
             kinds,
-            code_snapshot: snapshot(&trial.code_snapshot)?,
+            code_snapshot: optional_digest(&trial.code_snapshot)?,
             project: if trial.project.is_empty() {
                 Arc::default()
             } else {
                 trial.project.into()
             },
-            in_place_snapshot: snapshot(&trial.in_place_snapshot)?,
+            in_place_snapshot: optional_digest(&trial.in_place_snapshot)?,
             has_namespaces: trial.has_namespaces,
             reuse: match v1::Reuse::try_from(trial.reuse) {
                 Ok(v1::Reuse::Unspecified) => Reuse::Cache,
@@ -336,6 +341,20 @@ impl StartDecoder {
         }
         Ok(Scope { overlay, base })
     }
+}
+
+fn split_names(names: &str) -> Vec<Arc<str>> {
+    names
+        .split_terminator(NAME_SEPARATOR)
+        .map(Arc::from)
+        .collect()
+}
+
+fn optional_digest(bytes: &[u8]) -> Result<Option<Digest>, MalformedMessage> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(digest(bytes)?))
 }
 
 /// Defines the next free slot, or redefines an existing one.

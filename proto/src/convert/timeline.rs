@@ -57,7 +57,8 @@ pub fn timeline_response(
     timeline: &Timeline,
     path: &str,
 ) -> v1::GetTimelineResponse {
-    let row = |row: &TimelineRow| {
+    let mut rows = Vec::with_capacity(timeline.rows.len());
+    for row in &timeline.rows {
         let mut message = v1::TimelineRow::from(row);
         if *row.path != *path {
             message.outputs.clear();
@@ -65,11 +66,11 @@ pub fn timeline_response(
                 attempt.parameters.clear();
             }
         }
-        message
-    };
+        rows.push(message);
+    }
     v1::GetTimelineResponse {
         summary: Some(summary.into()),
-        rows: timeline.rows.iter().map(row).collect(),
+        rows,
         total_size: timeline.total,
     }
 }

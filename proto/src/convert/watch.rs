@@ -114,15 +114,10 @@ impl From<LogFragment> for v1::ReadLogsResponse {
             data: fragment.bytes,
             time: fragment.at.map(timestamp),
             omitted_bytes: fragment.omitted_bytes,
-            end: fragment.end.map(
-                |LogEnd {
-                     dropped_bytes,
-                     is_truncated,
-                 }| v1::LogEnd {
-                    dropped_bytes,
-                    is_truncated,
-                },
-            ),
+            end: fragment.end.map(|end| v1::LogEnd {
+                dropped_bytes: end.dropped_bytes,
+                is_truncated: end.is_truncated,
+            }),
             next_offset: 0,
         }
     }
@@ -141,15 +136,10 @@ impl From<v1::ReadLogsResponse> for LogFragment {
             at: message.time.as_ref().map(wall_time),
             omitted_bytes: message.omitted_bytes,
             bytes: message.data,
-            end: message.end.map(
-                |v1::LogEnd {
-                     dropped_bytes,
-                     is_truncated,
-                 }| LogEnd {
-                    dropped_bytes,
-                    is_truncated,
-                },
-            ),
+            end: message.end.map(|end| LogEnd {
+                dropped_bytes: end.dropped_bytes,
+                is_truncated: end.is_truncated,
+            }),
         }
     }
 }

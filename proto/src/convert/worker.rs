@@ -209,8 +209,10 @@ fn hello_to_wire(hello: Hello) -> v1::Hello {
         .labels
         .into_iter()
         .map(|(key, value)| v1::Label { key, value });
-    let amount = |(name, amount)| v1::ResourceAmount { name, amount };
-    let resources = hello.resources.into_iter().map(amount);
+    let resources = hello
+        .resources
+        .into_iter()
+        .map(|(name, amount)| v1::ResourceAmount { name, amount });
     let held = hello.held.iter().map(|held| v1::HeldLease {
         fence: held.fence.0,
         state: lease_state_to_wire(held.state),
@@ -340,10 +342,10 @@ fn outcome_from_wire(message: v1::Outcome) -> Result<Outcome, MalformedMessage> 
     let status = match v1::AttemptStatus::try_from(message.status) {
         Ok(v1::AttemptStatus::Succeeded) => TrialStatus::Succeeded,
         Ok(v1::AttemptStatus::Cancelled) => TrialStatus::Cancelled,
-        Ok(v1::AttemptStatus::Failed) => TrialStatus::Failed(exit_reason_from_wire(required(
-            message.exit_reason,
-            "exit_reason",
-        )?)?),
+        Ok(v1::AttemptStatus::Failed) => {
+            let reason = required(message.exit_reason, "exit_reason")?;
+            TrialStatus::Failed(exit_reason_from_wire(reason)?)
+        }
         _ => return Err(MalformedMessage("outcome status")),
     };
 

@@ -111,10 +111,11 @@ where
     }
 
     let usage_error = |message: String| to_status(&Error::new(Code::Usage, message));
-    let body = body.collect().await;
-    let body = body.map_err(|error| usage_error(format!("cannot read the request: {error}")))?;
-    let message = parse_message(method.input(), &body.to_bytes());
-    let message = message.map_err(|error| {
+    let body = body
+        .collect()
+        .await
+        .map_err(|error| usage_error(format!("cannot read the request: {error}")))?;
+    let message = parse_message(method.input(), &body.to_bytes()).map_err(|error| {
         usage_error(format!(
             "the request is not a valid {} in JSON: {error}",
             method.input().name()
@@ -127,17 +128,21 @@ where
         .ready()
         .await
         .map_err(|error| Status::unavailable(error.into().to_string()))?;
-    let path_and_query = head.uri.path_and_query().cloned();
-    let path_and_query =
-        path_and_query.unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
+    let path_and_query = head
+        .uri
+        .path_and_query()
+        .cloned()
+        .unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
     let response = client
         .server_streaming(request, path_and_query, DynamicCodec(method.output()))
         .await?;
     let mut messages = response.into_inner();
     if method.is_server_streaming() {
         let lines = messages.map(|message| {
-            let line =
-                message.map_or_else(|status| error_line(&status), |message| json_line(&message));
+            let line = match message {
+                Ok(message) => json_line(&message),
+                Err(status) => error_line(&status),
+            };
             Ok::<_, Status>(http_body::Frame::data(Bytes::from(line)))
         });
         return Ok(respond(NDJSON, Body::new(StreamBody::new(lines))));
@@ -153,7 +158,7 @@ where
 pub(crate) fn find_method(path: &str) -> Option<MethodDescriptor> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
     let service = DECODED_DESCRIPTORS.as_ref()?.get_service_by_name(service)?;
-    // Browsers and scripts cannot send a stream.
+    // Client-streaming methods are left out, because browsers and scripts cannot send a stream.
     service
         .methods()
         .find(|method| method.name() == name && !method.is_client_streaming())

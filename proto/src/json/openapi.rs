@@ -14,14 +14,14 @@ const VERSION: &str = "3.1.0";
 pub fn describe(descriptors: &DescriptorPool) -> Value {
     let mut schemas = Schemas::default();
     let mut paths = Map::new();
-    for service in descriptors
-        .services()
-        .filter(|candidate| candidate.package_name().starts_with("dagmar."))
-    {
-        for method in service
-            .methods()
-            .filter(|method| !method.is_client_streaming())
-        {
+    for service in descriptors.services() {
+        if !service.package_name().starts_with("dagmar.") {
+            continue;
+        }
+        for method in service.methods() {
+            if method.is_client_streaming() {
+                continue;
+            }
             let path = format!("/{}/{}", service.full_name(), method.name());
             paths.insert(path, json!({ "post": operation(&mut schemas, &method) }));
         }
@@ -132,12 +132,12 @@ impl Schemas {
         }
 
         if !self.by_name.contains_key(name) {
-            // Messages can contain themselves.
+            // The placeholder ends the recursion for a message that contains itself.
             self.by_name.insert(name.to_owned(), Value::Null);
-            let field = |field: FieldDescriptor| {
-                (field.json_name().to_owned(), self.field(message, &field))
-            };
-            let properties: Map<String, Value> = message.fields().map(field).collect();
+            let mut properties = Map::new();
+            for field in message.fields() {
+                properties.insert(field.json_name().to_owned(), self.field(message, &field));
+            }
             let schema = json!({
                 "type": "object",
                 "description": comment(&message.parent_file(), message.path()),
@@ -179,7 +179,9 @@ impl Schemas {
             schema = json!({ "type": "array", "items": schema });
         }
         let text = comment(&message.parent_file(), field.path());
-        if let (false, Some(schema)) = (text.is_empty(), schema.as_object_mut()) {
+        if !text.is_empty()
+            && let Some(schema) = schema.as_object_mut()
+        {
             schema.insert("description".to_owned(), text.into());
         }
         schema

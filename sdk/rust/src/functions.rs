@@ -34,10 +34,9 @@ impl Functions {
         function: impl Fn(I) -> Result<O, Failure> + 'static,
     ) -> Self {
         let call = move |parameters: Json| {
-            let input = serde_json::from_value(parameters);
             // serde deserializes `()` from null, but not from a map.
-            let input =
-                input.or_else(|error| serde_json::from_value(Json::Null).map_err(|_| error))?;
+            let input = serde_json::from_value(parameters)
+                .or_else(|error| serde_json::from_value(Json::Null).map_err(|_| error))?;
             Ok(serde_json::to_value(function(input)?)?)
         };
         self.0.insert(name.to_owned(), Box::new(call));
@@ -61,10 +60,10 @@ impl Functions {
     /// code. Call this at the start of `main`.
     pub fn dispatch(&self) -> Option<ExitCode> {
         let mut arguments = env::args().skip(1);
-        let name = arguments
-            .next()
-            .filter(|first| first == CALL_ARGUMENT)
-            .and_then(|_| arguments.next())?;
+        if arguments.next()? != CALL_ARGUMENT {
+            return None;
+        }
+        let name = arguments.next()?;
         let result = match self.0.get(&name) {
             Some(function) => call(function),
             None => Err(format!("function `{name}` is not registered in this program").into()),
@@ -96,16 +95,15 @@ fn call(function: &Function) -> Result<(), Failure> {
         }
     };
 
-    let mut output = OpenOptions::new();
-    let mut output = output
+    let mut output = OpenOptions::new()
         .create(true)
         .append(true)
         .open(env::var("DAGMAR_OUTPUT")?)?;
 
-    // Compact JSON contains no line breaks.
-    written
-        .iter()
-        .try_for_each(|(name, value)| writeln!(output, "{name}={value}"))?;
+    // Compact JSON contains no line breaks, so each output takes exactly one line.
+    for (name, value) in &written {
+        writeln!(output, "{name}={value}")?;
+    }
     Ok(())
 }
 

@@ -29,11 +29,12 @@ impl Keys {
     }
 
     fn to_json(&self) -> String {
-        let entry = |(name, value): &(String, String)| format!("{}:{value}", json!(name));
-        format!(
-            "{{{}}}",
-            self.0.iter().map(entry).collect::<Vec<_>>().join(",")
-        )
+        let entries: Vec<String> = self
+            .0
+            .iter()
+            .map(|(name, value)| format!("{}:{value}", json!(name)))
+            .collect();
+        format!("{{{}}}", entries.join(","))
     }
 }
 
@@ -160,24 +161,24 @@ impl Step {
 
     /// Runs `steps` once for each element or file of the parameter `list`, passed as `item`.
     pub fn map(list: &str, item: &str, steps: Steps) -> Self {
-        let step = Step(Keys::default())
+        Step(Keys::default())
             .with("type", "map")
-            .with("iterate_on", list);
-        step.with("iterate_as", item)
+            .with("iterate_on", list)
+            .with("iterate_as", item)
             .with_raw("branch", steps.branch())
     }
 
     /// Runs `steps` once for each combination of the values, with each key as a parameter. A value
     /// is a list, or a parameter such as `"$rates"`. The first key varies slowest.
     pub fn matrix<'a>(dimensions: impl IntoIterator<Item = (&'a str, Json)>, steps: Steps) -> Self {
-        let dimensions = dimensions.into_iter();
-        let keys = dimensions.fold(Keys::default(), |keys, (key, values)| {
-            keys.set(key, values.to_string())
-        });
-        let step = Step(Keys::default())
+        let mut keys = Keys::default();
+        for (key, values) in dimensions {
+            keys = keys.set(key, values.to_string());
+        }
+        Step(Keys::default())
             .with("type", "map")
-            .with_raw("matrix", keys.to_json());
-        step.with_raw("branch", steps.branch())
+            .with_raw("matrix", keys.to_json())
+            .with_raw("branch", steps.branch())
     }
 
     /// For a map over a directory: selects its files, such as `**/*.jpg`.
@@ -206,10 +207,10 @@ impl Step {
 
     /// Runs groups of steps concurrently.
     pub fn parallel<'a>(branches: impl IntoIterator<Item = (&'a str, Steps)>) -> Self {
-        let branches = branches.into_iter();
-        let keys = branches.fold(Keys::default(), |keys, (name, steps)| {
-            keys.set(name, steps.branch())
-        });
+        let mut keys = Keys::default();
+        for (name, steps) in branches {
+            keys = keys.set(name, steps.branch());
+        }
         Step(Keys::default())
             .with("type", "parallel")
             .with_raw("branches", keys.to_json())

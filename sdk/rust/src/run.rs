@@ -63,7 +63,7 @@ impl Pipeline {
 
     /// Starts the `dagmar` binary, which has the engine for local runs.
     fn run_locally(&self) -> Result<Run, Error> {
-        // The binary would report the same errors, but only as text.
+        // Compile here first: the binary would report the same errors, but only as text.
         self.source(&ProjectDir::current()?).compile()?;
         let mut command =
             Command::new(env::var_os("DAGMAR_BIN").unwrap_or_else(|| "dagmar".into()));
@@ -112,13 +112,10 @@ fn error_text(response: &Json) -> String {
     let message = response["message"]
         .as_str()
         .unwrap_or("`dagmar` exited without a response");
-    let details = response["details"].as_array().into_iter().flatten();
-    let details = details.map(|detail| match &detail["message"] {
-        Json::String(message) => message.clone(),
-        _ => detail.as_str().unwrap_or_default().to_owned(),
-    });
-    std::iter::once(message.to_owned())
-        .chain(details)
-        .collect::<Vec<_>>()
-        .join("\n  ")
+    let mut lines = vec![message];
+    for detail in response["details"].as_array().into_iter().flatten() {
+        let text = detail["message"].as_str().or(detail.as_str());
+        lines.push(text.unwrap_or_default());
+    }
+    lines.join("\n  ")
 }

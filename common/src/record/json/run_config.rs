@@ -77,17 +77,10 @@ fn services(context: &RunContext) -> Json {
         });
         service("executor", &executor.kind, options)
     });
-    let store = |service_type, store: &Option<StoreConfig>, location_key: &str| {
-        let store = store.as_ref()?;
-        let address = store
-            .target
-            .as_ref()
-            .and_then(|target| target.address.as_ref());
-        let options = with_address(json!({ location_key: store.location }), address, "url");
-        Some(service(service_type, &store.kind, options))
-    };
-
-    let secrets = context.secrets.as_ref();
+    let secrets = context.secrets.as_ref().map(|secrets| {
+        let options = json!({ "location": secrets.location });
+        service("secrets", &secrets.kind, options)
+    });
     let tracker = match &context.tracker {
         Some(tracker) => {
             let options = json!({ "autolog": tracker.autolog, "run_id": tracker.mlflow_run_id });
@@ -100,11 +93,20 @@ fn services(context: &RunContext) -> Json {
     json!({
         "executor": executor,
         "run_log_store": store("run_log_store", &context.run_log_store, "log_folder"),
-        "secrets_handler":
-            secrets.map(|secrets| service("secrets", &secrets.kind, json!({ "location": secrets.location }))),
+        "secrets_handler": secrets,
         "catalog_handler": store("catalog", &context.catalog, "catalog_location"),
         "experiment_tracker": tracker,
     })
+}
+
+fn store(service_type: &str, config: &Option<StoreConfig>, location_key: &str) -> Option<Json> {
+    let config = config.as_ref()?;
+    let address = config
+        .target
+        .as_ref()
+        .and_then(|target| target.address.as_ref());
+    let options = with_address(json!({ location_key: config.location }), address, "url");
+    Some(service(service_type, &config.kind, options))
 }
 
 fn service(service_type: &str, name: &str, options: Json) -> Json {
@@ -169,7 +171,10 @@ fn non_null_fields(object: &Json) -> impl Iterator<Item = (&String, &Json)> {
 }
 
 fn write_fields<W: Write>(json: &mut JsonWriter<W>, object: &Json) -> io::Result<()> {
-    non_null_fields(object).try_for_each(|(key, value)| write_field(json, key, value))
+    for (key, value) in non_null_fields(object) {
+        write_field(json, key, value)?;
+    }
+    Ok(())
 }
 
 /// Writes a recorded value with the indentation of the document.
@@ -234,7 +239,8 @@ fn write_section<W: Write>(
             graph,
             section,
             node,
-            (branch, condition),
+            branch,
+            condition,
             &needs[node.0 as usize],
         )?;
     }
@@ -267,7 +273,8 @@ fn write_step<W: Write>(
     graph: &Graph,
     section: &Section,
     node: NodeNo,
-    (branch, condition): (&str, Option<&Condition>),
+    branch: &str,
+    condition: Option<&Condition>,
     needs: &[NodeNo],
 ) -> io::Result<()> {
     let name = section.name(node);
@@ -284,14 +291,11 @@ fn write_step<W: Write>(
     json.text_field("internal_name", &internal_name)?;
     json.text_field("internal_branch_name", branch)?;
     json.field("is_composite", matches!(kind, NodeKind::Composite(_)))?;
-    for (kind, key) in [
-        (EdgeKind::Next, "next"),
-        (EdgeKind::OnFailure, "on_failure"),
-    ] {
-        let target = section.edges(node).iter().find(|(found, _)| *found == kind);
-        if let Some((_, target)) = target {
-            json.text_field(key, section.name(target))?;
-        }
+    if let Some(next) = section.successor(node, EdgeKind::Next) {
+        json.text_field("next", section.name(next))?;
+    }
+    if let Some(handler) = section.successor(node, EdgeKind::OnFailure) {
+        json.text_field("on_failure", section.name(handler))?;
     }
 
     if !needs.is_empty() {
@@ -302,10 +306,11 @@ fn write_step<W: Write>(
         json.end_array()?;
     }
 
-    match condition.map(|condition| &condition.when) {
-        None => {}
-        Some(Some(when)) => json.text_field("when", when)?,
-        Some(None) => json.field("enabled", false)?,
+    if let Some(condition) = condition {
+        match &condition.when {
+            Some(when) => json.text_field("when", when)?,
+            None => json.field("enabled", false)?,
+        }
     }
 
     match kind {
@@ -313,9 +318,9 @@ fn write_step<W: Write>(
         NodeKind::Composite(number) => write_composite(json, graph, number, &internal_name)?,
         NodeKind::Wait(number) => {
             let wait = graph.wait(number);
-            wait.keys()
-                .iter()
-                .try_for_each(|(key, text)| json.text_field(key, text))?;
+            for (key, text) in wait.keys() {
+                json.text_field(key, &text)?;
+            }
             if !wait.show().is_empty() {
                 write_strings(json, "show", wait.show())?;
             }
@@ -453,7 +458,7 @@ fn write_environment<W: Write>(
         python,
         executor,
     } = environment;
-    let executor = &executor.as_ref().map(Plugin::type_name);
+    let executor = executor.as_ref().map(Plugin::type_name);
     if !env.is_empty() {
         json.object_field("env")?;
         for (name, value) in env {
@@ -462,15 +467,9 @@ fn write_environment<W: Write>(
         json.end_object()?;
     }
 
-    for (key, text) in [
-        ("working_dir", working_dir),
-        ("container", container),
-        ("executor", executor),
-    ] {
-        if let Some(text) = text {
-            json.text_field(key, text)?;
-        }
-    }
+    write_optional(json, "working_dir", working_dir.as_deref())?;
+    write_optional(json, "container", container.as_deref())?;
+    write_optional(json, "executor", executor.as_deref())?;
 
     let Some(python) = python else { return Ok(()) };
     json.object_field("python_environment")?;
@@ -485,7 +484,9 @@ fn write_retry_policy<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Re
     json.field("max_attempts", task.max_attempts)?;
     if !task.retry_on.is_empty() {
         json.array_field("retry_on")?;
-        task.retry_on.iter().try_for_each(|code| json.raw(code))?;
+        for code in &task.retry_on {
+            json.raw(code)?;
+        }
         json.end_array()?;
     }
 
@@ -671,7 +672,10 @@ fn write_items<W: Write>(json: &mut JsonWriter<W>, items: &MapItems) -> io::Resu
 
     write_optional(json, "iterate_as", items.iterate_as.as_deref())?;
     write_optional(json, "glob", items.glob.as_deref())?;
-    items.batch.map_or(Ok(()), |size| json.field("batch", size))
+    if let Some(size) = items.batch {
+        json.field("batch", size)?;
+    }
+    Ok(())
 }
 
 fn write_optional<W: Write>(
@@ -679,7 +683,10 @@ fn write_optional<W: Write>(
     key: &str,
     text: Option<&str>,
 ) -> io::Result<()> {
-    text.map_or(Ok(()), |text| json.text_field(key, text))
+    match text {
+        Some(text) => json.text_field(key, text),
+        None => Ok(()),
+    }
 }
 
 fn write_branches<W: Write>(

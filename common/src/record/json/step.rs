@@ -36,12 +36,13 @@ pub(super) fn write_head<W: Write>(
 
     json.text_field("status", display::node_status(node.status))?;
     let kind = names.kind(&node.path);
-    let is_mocked = match kind {
-        Some(NodeKind::Task(task)) => header.graph.task(task).function == Function::Noop,
-        _ => false,
+    let task = match kind {
+        Some(NodeKind::Task(task)) => Some(header.graph.task(task)),
+        _ => None,
     };
-    let kind = kind.map_or("", |kind| step_type(header.graph, kind));
-    json.text_field("step_type", kind)?;
+    let is_mocked = task.is_some_and(|task| task.function == Function::Noop);
+    let type_name = kind.map_or("", |kind| step_type(header.graph, kind));
+    json.text_field("step_type", type_name)?;
     json.text_field("message", &node.reason)?;
     json.field("mock", is_mocked)?;
     let context = &header.record.context;
@@ -54,8 +55,8 @@ pub(super) fn write_head<W: Write>(
     }
 
     for (name, value) in &node.outputs {
-        if let (Some(kind), Some(identifier)) =
-            (OutputKind::CodeIdentity.name_in(name), value.as_text())
+        if let Some(kind) = OutputKind::CodeIdentity.name_in(name)
+            && let Some(identifier) = value.as_text()
         {
             write_code_identity(json, &CodeIdentity::from_worker(kind, &identifier))?;
         }
@@ -63,10 +64,7 @@ pub(super) fn write_head<W: Write>(
 
     json.end_array()?;
     json.array_field("attempts")?;
-    let arguments = match names.kind(&node.path) {
-        Some(NodeKind::Task(task)) => header.graph.task(task).arguments.as_deref(),
-        _ => None,
-    };
+    let arguments = task.and_then(|task| task.arguments.as_deref());
     for attempt in &node.attempts {
         write_attempt(json, node, attempt, arguments, header)?;
     }
@@ -90,22 +88,14 @@ pub(super) fn write_tail<W: Write>(
     lister: &dyn ArtifactLister,
 ) -> io::Result<()> {
     data_catalog::write(json, node, names, lister)?;
-    if let Some((_, files)) = node
-        .outputs
-        .iter()
-        .find(|(name, _)| OutputKind::UnstoredFiles.matches(name))
-    {
+    if let Some(files) = find_output(node, OutputKind::UnstoredFiles) {
         json.field("left_behind", files.raw_json())?;
     }
 
     if let Some(status) = CacheStatus::find(&node.outputs) {
         json.field("cache", Value::from_json(&status.to_json()).raw_json())?;
     }
-    if let Some((_, blob)) = node
-        .outputs
-        .iter()
-        .find(|(name, _)| OutputKind::Trace.matches(name))
-    {
+    if let Some(blob) = find_output(node, OutputKind::Trace) {
         json.field("trace", blob.raw_json())?;
     }
 
@@ -137,6 +127,11 @@ pub(super) fn write_tail<W: Write>(
     json.end_object()
 }
 
+fn find_output(node: &NodeRecord, kind: OutputKind) -> Option<&Value> {
+    let (_, value) = node.outputs.iter().find(|(key, _)| kind.matches(key))?;
+    Some(value)
+}
+
 /// Writes parameters as one object. Files are listed in the step's `data_catalog`.
 pub(super) fn write_parameters<W: Write>(
     json: &mut JsonWriter<W>,
@@ -144,11 +139,10 @@ pub(super) fn write_parameters<W: Write>(
     values: &[(Arc<str>, Value)],
 ) -> io::Result<()> {
     json.object_field(name)?;
-    for (name, value) in values
-        .iter()
-        .filter(|(name, _)| OutputKind::Parameter.matches(name))
-    {
-        json.field(name, value.raw_json())?;
+    for (name, value) in values {
+        if OutputKind::Parameter.matches(name) {
+            json.field(name, value.raw_json())?;
+        }
     }
     json.end_object()
 }
@@ -293,11 +287,11 @@ fn write_attempt_parameters<W: Write>(
     attempt: &AttemptRecord,
     header: RunLogHeader<'_>,
 ) -> io::Result<()> {
-    let overlay = attempt
+    let mut overlay = attempt
         .parameters
         .iter()
-        .filter(|(name, _)| !OutputKind::File.matches(name));
-    let mut overlay = overlay.peekable();
+        .filter(|(name, _)| !OutputKind::File.matches(name))
+        .peekable();
     let mut omitted = Vec::new();
     json.object_field("parameters")?;
     for (name, value) in &header.record.initial_parameters {

@@ -13,16 +13,12 @@ pub struct StepIndex<'a> {
 
 impl<'a> StepIndex<'a> {
     pub fn of(graph: &'a Graph) -> Self {
-        let index = |section: &'a crate::graph::Section| {
-            section
-                .nodes()
-                .map(|node| (section.name(node), node))
-                .collect()
-        };
-        StepIndex {
-            graph,
-            sections: graph.sections.iter().map(index).collect(),
+        let mut sections = Vec::with_capacity(graph.sections.len());
+        for section in &graph.sections {
+            let by_name = section.nodes().map(|node| (section.name(node), node));
+            sections.push(by_name.collect());
         }
+        StepIndex { graph, sections }
     }
 
     /// The node at a dot path.

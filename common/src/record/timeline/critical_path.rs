@@ -35,46 +35,57 @@ pub(super) struct NodeEnd {
     pub is_skipped: bool,
 }
 
+/// A node that may be on the critical path. The greatest ends last; ranks break ties.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    lateness: Lateness,
+    rank: crate::scope::Rank,
+    node: NodeNo,
+}
+
 /// For each node of one frame, whether it is on the critical path of that frame.
 pub(super) fn critical_nodes(graph: &Graph, number: SectionNo, ends: &[NodeEnd]) -> Vec<bool> {
     let section = graph.section(number);
-    let end = |node: NodeNo| ends[node.0 as usize];
-    let ranked = |node: NodeNo| Some((end(node).lateness?, section.rank(node), node));
-    let ends_section = |node: NodeNo| {
-        graph
-            .condition(number, node)
-            .is_some_and(|condition| condition.ends_section)
+    let candidate = |node: NodeNo| {
+        Some(Candidate {
+            lateness: ends[node.0 as usize].lateness?,
+            rank: section.rank(node),
+            node,
+        })
     };
 
-    let reached = || section.nodes().filter(|node| !end(*node).is_skipped);
-    // A finalizer depends on all other steps, without edges.
-    let before_finalizers = reached()
-        .filter(|node| !ends_section(*node))
-        .filter_map(ranked)
-        .max();
-    let mut latest_dependency: Vec<_> = section
-        .nodes()
-        .map(|node| {
-            if ends_section(node) {
-                before_finalizers
-            } else {
-                None
-            }
-        })
-        .collect();
+    let mut last = None;
+    let mut last_before_finalizers = None;
     for node in section.nodes() {
+        if ends[node.0 as usize].is_skipped {
+            continue;
+        }
+        last = last.max(candidate(node));
+        if !graph.ends_section(number, node) {
+            last_before_finalizers = last_before_finalizers.max(candidate(node));
+        }
+    }
+
+    let mut latest_dependency: Vec<Option<Candidate>> = vec![None; section.len() as usize];
+    for node in section.nodes() {
+        // A finalizer depends on all other steps, without edges.
+        if graph.ends_section(number, node) {
+            let latest = &mut latest_dependency[node.0 as usize];
+            *latest = (*latest).max(last_before_finalizers);
+        }
         for target in section.edges(node).targets {
             let latest = &mut latest_dependency[target.0 as usize];
-            *latest = (*latest).max(ranked(node));
+            *latest = (*latest).max(candidate(node));
         }
     }
 
     let mut is_critical = vec![false; ends.len()];
-    let mut next = reached().filter_map(ranked).max();
-    while let Some((.., node)) = next {
+    let mut next = last;
+    while let Some(Candidate { node, .. }) = next {
+        let index = node.0 as usize;
         // A chain continues through a step that its own condition skips.
-        is_critical[node.0 as usize] = !end(node).is_skipped;
-        next = latest_dependency[node.0 as usize].take();
+        is_critical[index] = !ends[index].is_skipped;
+        next = latest_dependency[index].take();
     }
     is_critical
 }

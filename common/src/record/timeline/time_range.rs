@@ -18,6 +18,13 @@ struct Bounds {
     end: Option<WallTime>,
 }
 
+impl Bounds {
+    fn include(&mut self, other: Bounds) {
+        self.start = self.start.into_iter().chain(other.start).min();
+        self.end = self.end.max(other.end);
+    }
+}
+
 impl TimeRange {
     pub fn of(node: &NodeRecord, run: &RunRecord) -> TimeRange {
         let since = generation_start(run);
@@ -40,13 +47,8 @@ impl TimeRange {
     }
 
     pub fn include(&mut self, other: TimeRange) {
-        for (own, other) in [
-            (&mut self.current, other.current),
-            (&mut self.kept, other.kept),
-        ] {
-            own.start = own.start.into_iter().chain(other.start).min();
-            own.end = own.end.max(other.end);
-        }
+        self.current.include(other.current);
+        self.kept.include(other.kept);
     }
 
     pub fn start(&self) -> Option<WallTime> {
