@@ -6,7 +6,7 @@ use sha2::Digest as _;
 use super::codec::{self, DecodeError, composite_from_wire, malformed, wire};
 use super::condition::condition_from_wire;
 use super::field_numbers::{column, graph_field};
-use super::meter::Meter;
+use super::footprint_meter::Meter;
 use super::required_level::RequiredLevel;
 use super::{EdgeKind, Graph, NodeKind, Section, StepDescription, Task};
 use crate::artifact;

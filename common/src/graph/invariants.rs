@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use thiserror::Error;
 
+use super::name_rules::{check_step_name, is_env_name, is_image, is_pool_name};
 use super::{
     Catalog, Composite, CompositeMode, Function, Notebook, PythonEnvironment, PythonFunction,
     Secrets, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment, secrets,
@@ -11,9 +12,9 @@ use super::{
 use crate::artifact::PathPattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::limits::{
-    ATTEMPTS_MAX, COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, IMAGE_BYTES_MAX,
-    LOOP_ITERATIONS_MAX, PIPELINE_DEPTH_MAX, POOL_NAME_BYTES_MAX, SCRIPT_BYTES_MAX,
-    SECTION_EDGES_MAX, SECTION_NODES_MAX, STEP_NAME_BYTES_MAX,
+    ATTEMPTS_MAX, COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX,
+    LOOP_ITERATIONS_MAX, PIPELINE_DEPTH_MAX, SCRIPT_BYTES_MAX, SECTION_EDGES_MAX,
+    SECTION_NODES_MAX,
 };
 use crate::parameter;
 use crate::template::Template;
@@ -95,17 +96,6 @@ pub enum NodeViolation {
     TwoChains,
     #[error("is part of a cycle or depends on one")]
     Cycle,
-}
-
-/// Why a text cannot be the name of a step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StepNameError {
-    Empty,
-    TooLong,
-    /// `.` and `%` separate the names of a path.
-    Separator(char),
-    Control(char),
-    Bidirectional(char),
 }
 
 impl Section {
@@ -520,78 +510,6 @@ fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str>
             return Err(
                 "the Python environment has a malformed version or contains a NUL character",
             );
-        }
-    }
-    Ok(())
-}
-
-/// Variables that describe an attempt, as Magnus and runnable name them.
-const ATTEMPT_VARIABLES: [&str; 7] = [
-    "MAGNUS_RUN_ID",
-    "MAGNUS_RUN_TAG",
-    "MAGNUS_STEP_ATTEMPT",
-    "MAGNUS_MAP_VARIABLE",
-    "RUNNABLE_RUN_ID",
-    "RUNNABLE_RUN_TAG",
-    "RUNNABLE_STEP_ATTEMPT",
-];
-
-/// The module search path of Python functions, after the directory of their step.
-pub const PYTHON_PATH_VARIABLE: &str = "DAGMAR_PYTHONPATH";
-
-/// True if `env` may set this variable. Parameters and the description of an attempt have other
-/// sources.
-pub fn is_env_name(name: &str) -> bool {
-    let is_internal = name.starts_with("DAGMAR_") && name != PYTHON_PATH_VARIABLE;
-    let is_reserved =
-        is_internal || ATTEMPT_VARIABLES.contains(&name) || parameter::is_variable(name);
-    !name.is_empty() && !name.contains(['=', '\0']) && !is_reserved
-}
-
-/// True if `name` can name an image, such as `python:3.12` or `host:5000/team/tool@sha256:…`. The
-/// container engine checks the exact rules.
-pub fn is_image(name: &str) -> bool {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:/@".contains(c);
-    let is_path = name.starts_with(['/', '.']) && name.ends_with(".sif");
-    name.len() <= IMAGE_BYTES_MAX
-        && (is_path || name.starts_with(|first: char| first.is_ascii_alphanumeric()))
-        && name.chars().all(is_allowed)
-}
-
-/// The rule of [`is_pool_name`], for messages.
-pub const POOL_NAME_RULE: &str =
-    "use at most 128 letters, digits, `-`, `_` and `.`, starting with a letter or digit";
-
-/// True if `name` can be the name of a pool or a mutex, which may become the name of a file.
-pub fn is_pool_name(name: &str) -> bool {
-    let is_allowed = |c: char| c.is_alphanumeric() || "-_.".contains(c);
-    name.starts_with(char::is_alphanumeric)
-        && name.len() <= POOL_NAME_BYTES_MAX
-        && name.chars().all(is_allowed)
-}
-
-/// Checks the name of a step. Excluded are the separators of paths, `%`, with which references
-/// write other separators, and characters that cannot be seen.
-pub fn check_step_name(name: &str) -> Result<(), StepNameError> {
-    if name.is_empty() {
-        return Err(StepNameError::Empty);
-    }
-    if name.len() > STEP_NAME_BYTES_MAX {
-        return Err(StepNameError::TooLong);
-    }
-
-    for c in name.chars() {
-        match c {
-            '.' | '%' => return Err(StepNameError::Separator(c)),
-            '\u{061c}'
-            | '\u{200e}'
-            | '\u{200f}'
-            | '\u{202a}'..='\u{202e}'
-            | '\u{2066}'..='\u{2069}' => return Err(StepNameError::Bidirectional(c)),
-            // The line and paragraph separators break lines without being control characters.
-            '\u{2028}' | '\u{2029}' => return Err(StepNameError::Control(c)),
-            _ if c.is_control() => return Err(StepNameError::Control(c)),
-            _ => {}
         }
     }
     Ok(())

@@ -12,17 +12,18 @@ mod decoder;
 mod description;
 mod duplicate_names;
 mod field_numbers;
+mod footprint_meter;
 mod invariants;
 mod map;
 mod merge;
-mod meter;
+mod name_rules;
 mod parameter;
 mod path;
 mod placement;
-mod propagate;
 mod rank;
 mod replay;
 mod required_level;
+mod secret_masking;
 mod secrets;
 mod section;
 mod settings;
@@ -44,12 +45,13 @@ pub use codec::{
 pub use composite::{Branch, Composite, CompositeMode, DynamicSection};
 pub use condition::{Condition, FinalizerKind};
 pub use description::StepDescription;
-pub use invariants::{
-    NodeViolation, POOL_NAME_RULE, PYTHON_PATH_VARIABLE, StepNameError, VerifyError,
-    check_step_name, is_env_name, is_image, is_pool_name,
-};
+pub use invariants::{NodeViolation, VerifyError};
 pub use map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapItems};
 pub use merge::DynamicSectionError;
+pub use name_rules::{
+    POOL_NAME_RULE, PYTHON_PATH_VARIABLE, StepNameError, check_step_name, is_env_name, is_image,
+    is_pool_name,
+};
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
 pub use path::{PathComponent, is_inside};
 pub use placement::{
@@ -57,9 +59,9 @@ pub use placement::{
     SecretLocation, amount_of, is_label_value, is_resource_name, label_of, parse_bytes,
     parse_thousandths,
 };
-pub use propagate::{DeclaredSecrets, propagate_between_tasks};
 pub use replay::{Replay, ReplayMode};
 pub use required_level::TEST_LEVEL_MUTEX;
+pub use secret_masking::{DeclaredSecrets, propagate_between_tasks};
 pub use section::{EdgeKind, Edges, NodeKind, Section};
 pub use settings::{
     AlertEvent, AlertRule, OBJECT_PARAMETER, ObjectTrigger, PIPELINE_NAME_RULE, Partitioning,

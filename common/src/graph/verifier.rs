@@ -4,9 +4,8 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 use super::duplicate_names::{BUCKET_NAMES, DuplicateNameFinder};
-use super::invariants::{
-    NodeViolation, VerifyError, check_step_name, verify_composite, verify_task,
-};
+use super::invariants::{NodeViolation, VerifyError, verify_composite, verify_task};
+use super::name_rules::check_step_name;
 use super::rank::{Ranking, next_batch};
 use super::{EdgeKind, Graph, NodeKind, Section};
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};

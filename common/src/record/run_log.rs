@@ -4,75 +4,8 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
-use super::{NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus};
-use crate::context::TriggerKind;
-use crate::ids::{Digest, RunId};
+use super::{NodeCounts, NodeRecord, NodeStatus};
 use crate::limits::FOLDED_FRAMES_MAX;
-use crate::time::WallTime;
-
-/// A row of `ls`. For archived runs this is all that is kept outside the archive.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct RunSummary {
-    pub run_id: RunId,
-    pub tag: String,
-    /// The pipeline's name, or that of its file.
-    pub pipeline: String,
-    pub generation: u32,
-    pub graph: Digest,
-    pub status: RunStatus,
-    pub hold: Option<RunHold>,
-    pub reason: String,
-    pub submitted_at: WallTime,
-    /// The time of the first submission, if the run was retried since.
-    pub first_submitted_at: Option<WallTime>,
-    pub ended_at: Option<WallTime>,
-    pub counts: NodeCounts,
-    /// The key of the partition; may be empty.
-    pub partition: String,
-    /// The version of the deployed pipeline; 0 for other runs.
-    pub version: u32,
-    pub trigger: TriggerKind,
-}
-
-impl RunSummary {
-    /// Whether this is a run of `pipeline`: its name, or its file name with or without the
-    /// extension.
-    pub fn is_of_pipeline(&self, pipeline: &str) -> bool {
-        let file = self.pipeline.rsplit('/').next().unwrap_or_default();
-        let stem = file.strip_suffix(".yaml").or(file.strip_suffix(".yml"));
-        *pipeline == self.pipeline || pipeline == file || stem == Some(pipeline)
-    }
-
-    pub fn of(record: &RunRecord, pipeline: &str) -> Self {
-        let deployment = record.context.deployment.as_ref();
-        let partition = record.context.partition.as_ref();
-        RunSummary {
-            run_id: record.run_id.clone(),
-            tag: record.tag.clone(),
-            pipeline: pipeline.to_owned(),
-            generation: record.generation,
-            graph: record.graph,
-            status: record.status,
-            hold: record.hold,
-            reason: record.reason.clone(),
-            submitted_at: record.submitted_at,
-            first_submitted_at: match record.generation {
-                // A rerun inherits the time in its context from the original run.
-                0 => None,
-                _ => record.context.first_submit_time,
-            },
-            ended_at: record.ended_at,
-            counts: record.counts,
-            partition: partition
-                .map(|partition| partition.key.clone())
-                .unwrap_or_default(),
-            version: deployment.map_or(0, |deployment| deployment.version),
-            trigger: deployment
-                .map(|deployment| deployment.trigger())
-                .unwrap_or_default(),
-        }
-    }
-}
 
 /// An entry in the stream of a run's nodes.
 ///
