@@ -9,7 +9,7 @@ use crate::graph::Partitioning;
 use crate::ids::RunId;
 use crate::namespace::Namespace;
 use crate::partition::{Calendar, PartitionNo};
-use crate::record::{AttemptRecord, NodeRecord, NodeStatus, RunLogEntry, RunSummary, display};
+use crate::record::{NodeRecord, NodeStatus, RunLogEntry, RunSummary, display};
 use crate::time::{Span, WallTime};
 
 /// How many failed steps an alert lists.
