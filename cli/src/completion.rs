@@ -33,12 +33,10 @@ pub fn runs_and_files() -> ArgValueCompleter {
 pub fn pipelines() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
         let all = session().and_then(|session| session.pipelines("completion")?.list_pipelines());
-        let names = all
-            .unwrap_or_default()
+        all.unwrap_or_default()
             .into_iter()
-            .map(|pipeline| pipeline.name);
-        let names = names.filter(|name| is_candidate(name, &current.to_string_lossy()));
-        names
+            .map(|pipeline| pipeline.name)
+            .filter(|name| is_candidate(name, &current.to_string_lossy()))
             .take(CANDIDATES_MAX)
             .map(CompletionCandidate::new)
             .collect::<Vec<_>>()
@@ -47,36 +45,46 @@ pub fn pipelines() -> ArgValueCompleter {
 
 fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
     let text = current.to_string_lossy().replace('\\', "");
-    // Other shells quote what they insert.
+    // Bash inserts a candidate as it is. Other shells quote it themselves.
     let is_bash = std::env::var_os("_CLAP_COMPLETE_COMP_TYPE").is_some();
-    let escape = |character: char| {
-        let is_plain = character.is_alphanumeric() || "-_./@%[]".contains(character);
-        (is_bash && !is_plain)
-            .then_some('\\')
-            .into_iter()
-            .chain([character])
-    };
-
     // A shell shows only candidates, so errors are dropped.
-    let names = names(&text).unwrap_or_default();
-    let names = names
-        .iter()
+    names(&text)
+        .unwrap_or_default()
+        .into_iter()
         .filter(|name| is_candidate(name, &text))
-        .take(CANDIDATES_MAX);
-    names
-        .map(|name| CompletionCandidate::new(name.chars().flat_map(escape).collect::<String>()))
+        .take(CANDIDATES_MAX)
+        .map(|name| {
+            if is_bash {
+                escape_for_bash(&name)
+            } else {
+                name
+            }
+        })
+        .map(CompletionCandidate::new)
         .collect()
 }
 
-/// The shell prints candidates itself, so they cannot be escaped.
+fn escape_for_bash(name: &str) -> String {
+    let mut escaped = String::new();
+    for character in name.chars() {
+        if !character.is_alphanumeric() && !"-_./@%[]".contains(character) {
+            escaped.push('\\');
+        }
+        escaped.push(character);
+    }
+    escaped
+}
+
+/// Excludes names with control characters, which the shell would print unescaped.
 fn is_candidate(name: &str, typed: &str) -> bool {
     name.starts_with(typed) && !name.contains(terminal::is_control)
 }
 
 /// The session for the cluster that the line names, or else for the directory.
 fn session() -> Result<Session, Error> {
-    let on = flag_value("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
-    let on = on.filter(|on| !on.is_empty());
+    let on = flag_value("--on")
+        .or_else(|| std::env::var("DAGMAR_ADDR").ok())
+        .filter(|on| !on.is_empty());
     let token_file = flag_value("--token-file");
     let namespace = flag_value("--namespace")
         .map(|name| name.parse())

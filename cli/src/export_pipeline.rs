@@ -128,7 +128,7 @@ fn set_defaults(
     Ok(())
 }
 
-/// Nobody gives values to a run that a schedule starts.
+/// Requires a default for each parameter, because a schedule starts runs without arguments.
 fn check_defaults(graph: &Graph) -> Result<(), Error> {
     let missing = graph
         .parameters
@@ -200,11 +200,13 @@ fn unsupported_error(
     let mut error = Error::new(Code::Usage, message);
     for Unsupported {
         element,
-        limitation: Limitation { reason, help },
+        limitation,
     } in unsupported
     {
-        let location = text.as_ref().and_then(|text| element.location(&file, text));
-        let location = location
+        let Limitation { reason, help } = limitation;
+        let location = text
+            .as_ref()
+            .and_then(|text| element.location(&file, text))
             .map(|location| format!("{}:{}:{}: ", location.file, location.line, location.column));
         let detail = format!(
             "{}`{}` {reason}",
@@ -281,11 +283,10 @@ fn upload_plan(
 /// Rejects steps that need a secret file which is not uploaded. A file with an absolute path may be
 /// in the image or on a volume.
 fn check_secrets(graph: &Graph, snapshot: &CodeSnapshot) -> Result<(), Error> {
-    for task in graph
-        .tasks
-        .iter()
-        .filter(|task| !task.secrets.names.is_empty())
-    {
+    for task in &graph.tasks {
+        if task.secrets.names.is_empty() {
+            continue;
+        }
         let SecretSource::Dotenv { file } = &task.secrets.source else {
             continue;
         };

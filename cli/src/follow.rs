@@ -463,7 +463,7 @@ fn report_end(
     let summary = &completion.summary;
     let run = &summary.run_id;
 
-    // The run has ended whether or not anyone reads stdout.
+    // A write error is handled last, so that a closed stdout cannot hide that the run has failed.
     let printed = print_result(session, summary, options);
     if options.verbosity != Verbosity::Quiet {
         print_advice(session, &completion, has_listed_failures)?;
@@ -537,26 +537,27 @@ fn print_advice(
     if has_listed_failures {
         failures.keep_first_items();
     }
-    let failures = failures.lines(run.as_str(), &session.err);
-    let show = (!failures.is_empty()).then(|| format!("  show   dagmar show {run}"));
+    let failure_lines = failures.lines(run.as_str(), &session.err);
+    let has_failures = !failure_lines.is_empty();
 
-    // Without a trace, the advice is only less specific.
-    let cache = cache.lines(run, |blob| {
+    // A trace that cannot be downloaded only makes the advice less specific.
+    let mut lines = cache.lines(run, |blob| {
         step_trace::download(&*session.service, blob).ok()
     });
-    let lines = cache
-        .into_iter()
-        .chain(unstored.lines())
-        .chain(failures)
-        .chain(show)
-        .chain(retry);
+    lines.extend(unstored.lines());
+    lines.extend(failure_lines);
+    if has_failures {
+        lines.push(format!("  show   dagmar show {run}"));
+    }
+    lines.extend(retry);
     for line in lines {
         session.hint(&line);
     }
     Ok(())
 }
 
-/// The run has ended as reported even if its log cannot be read.
+/// The value that the run has returned. An unreadable run log gives None rather than an error, so
+/// that the exit code still reports how the run ended.
 fn result_line(session: &Session, run: &RunId) -> Option<String> {
     let run_log = session.service.run_log(run).ok()?;
     render::runs::result(&run_log.record, &run_log.graph).map(|result| format!("  result {result}"))
@@ -565,7 +566,10 @@ fn result_line(session: &Session, run: &RunId) -> Option<String> {
 /// The command that retries a failed run. `unknown_step` is a step that may have run, and runs
 /// again only if it is named.
 pub fn retry_hint(run: &RunId, status: RunStatus, unknown_step: Option<String>) -> Option<String> {
-    (status == RunStatus::Failed).then(|| match unknown_step {
+    if status != RunStatus::Failed {
+        return None;
+    }
+    Some(match unknown_step {
         None => format!("  retry  dagmar retry {run}"),
         Some(step) => {
             let step = shell_quote(&step);

@@ -68,22 +68,12 @@ pub struct RunFilter {
 
 impl RunFilter {
     pub fn query(&self) -> ListRunsQuery {
-        let states = |state: &StateChoice| match state {
-            StateChoice::Running => {
-                vec![
-                    RunState::Running,
-                    RunState::Paused,
-                    RunState::AwaitingApproval,
-                ]
-            }
-            StateChoice::Queued => vec![RunState::Queued],
-            StateChoice::Interrupted => vec![RunState::Interrupted],
-            StateChoice::Done => vec![RunState::Succeeded],
-            StateChoice::Failed => vec![RunState::Failed],
-            StateChoice::Cancelled => vec![RunState::Cancelled],
-        };
         ListRunsQuery {
-            states: self.state.iter().flat_map(states).collect(),
+            states: self
+                .state
+                .iter()
+                .flat_map(|state| state.run_states())
+                .collect(),
             pipeline: self.pipeline.clone().unwrap_or_default(),
             match_file_names: self.pipeline.is_some(),
             tag: self.tag.clone().unwrap_or_default(),
@@ -105,6 +95,23 @@ pub enum StateChoice {
     Queued,
 }
 
+impl StateChoice {
+    fn run_states(self) -> Vec<RunState> {
+        match self {
+            StateChoice::Running => vec![
+                RunState::Running,
+                RunState::Paused,
+                RunState::AwaitingApproval,
+            ],
+            StateChoice::Queued => vec![RunState::Queued],
+            StateChoice::Interrupted => vec![RunState::Interrupted],
+            StateChoice::Done => vec![RunState::Succeeded],
+            StateChoice::Failed => vec![RunState::Failed],
+            StateChoice::Cancelled => vec![RunState::Cancelled],
+        }
+    }
+}
+
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidValue {
     #[error("expected a duration or date such as 12h, 7d, 2026-12-24 or 2026-12-24T08:00:00Z")]
@@ -117,27 +124,24 @@ pub enum InvalidValue {
 
 pub fn parse_since(text: &str) -> Result<WallTime, InvalidValue> {
     let now = jiff::Zoned::now();
-    let duration = text
-        .parse::<jiff::Span>()
-        .ok()
-        .and_then(|span| now.checked_sub(span).ok());
-    let day = || {
-        text.parse::<jiff::civil::Date>()
-            .ok()?
-            .to_zoned(now.time_zone().clone())
-            .ok()
+    let since = if let Ok(span) = text.parse::<jiff::Span>()
+        && let Ok(earlier) = now.checked_sub(span)
+    {
+        earlier.timestamp()
+    } else if let Ok(date) = text.parse::<jiff::civil::Date>()
+        && let Ok(midnight) = date.to_zoned(now.time_zone().clone())
+    {
+        midnight.timestamp()
+    } else {
+        text.parse().map_err(|_| InvalidValue::Time)?
     };
-
-    let since = duration.or_else(day).map(|since| since.timestamp());
-    let since = since.or_else(|| text.parse().ok());
-    let since = since.ok_or(InvalidValue::Time)?;
     Ok(WallTime(since.as_microsecond()))
 }
 
 pub fn parse_duration(text: &str) -> Result<Span, InvalidValue> {
-    let duration = text.parse::<jiff::SignedDuration>().ok();
-    let duration = duration.and_then(|duration| std::time::Duration::try_from(duration).ok());
-    duration.map(Span::from).ok_or(InvalidValue::Duration)
+    let signed: jiff::SignedDuration = text.parse().map_err(|_| InvalidValue::Duration)?;
+    let duration = std::time::Duration::try_from(signed).map_err(|_| InvalidValue::Duration)?;
+    Ok(Span::from(duration))
 }
 
 pub fn parse_size(text: &str) -> Result<u64, InvalidValue> {

@@ -29,15 +29,15 @@ pub fn function(text: &str) -> Option<InlinePipeline> {
 
 pub fn command(argv: &[String]) -> InlinePipeline {
     let program = argv.first().map_or("", String::as_str);
-    let name = program.rsplit('/').next().unwrap_or_default();
-    let name = name.split('.').next().unwrap_or_default();
+    let file_name = program.rsplit('/').next().unwrap_or_default();
+    let name = file_name.split('.').next().unwrap_or_default();
     single(&argv.join(" "), name, json!({ "command": argv }))
 }
 
 fn single(name: &str, step: &str, body: serde_json::Value) -> InlinePipeline {
     let is_valid = check_step_name(step).is_ok() && !["success", "fail"].contains(&step);
     let step = if is_valid { step } else { "command" };
-    // JSON is YAML.
+    // The compiler reads YAML, of which JSON is a subset.
     InlinePipeline {
         name: name.to_owned(),
         text: json!({ "steps": { step: body } }).to_string(),

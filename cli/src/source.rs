@@ -16,7 +16,7 @@ use crate::single_command::{self, InlinePipeline};
 pub const STDIN: &str = "-";
 
 pub fn read_stdin() -> Result<String, Error> {
-    // The compiler rejects longer input.
+    // One byte over the limit is enough for the compiler to reject the input as too long.
     let max_bytes = PIPELINE_FILE_BYTES_MAX as u64 + 1;
     std::io::read_to_string(std::io::stdin().take(max_bytes)).map_err(|error| {
         Error::new(
@@ -61,7 +61,7 @@ pub fn collect(
     Ok(source)
 }
 
-/// A program in it is not loaded yet.
+/// Combines a pipeline file with its parameters. Unlike [`collect`], loads no Python program.
 pub fn build(
     session: &BaseSession,
     file: PipelineFile,

@@ -60,8 +60,8 @@ pub fn trusted(text: &str) -> String {
     marked
 }
 
-/// The text of a library that mixes its colours with what it quotes. It has colours only if they
-/// are all of its control characters.
+/// Renders the output of a library that mixes its own colour codes with untrusted text. If the
+/// plain rendering has control characters, it is used instead, so that they are still escaped.
 pub fn colored(has_color: bool, render: impl Fn(bool) -> String) -> String {
     let plain = render(false);
     if has_color && !plain.contains(needs_escape) {
@@ -124,7 +124,7 @@ impl<W: Write> Escaper<W> {
 impl<W: Write> Write for Escaper<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let is_plain = |byte: &u8| matches!(byte, b' '..=b'~' | b'\n');
-        if self.is_exact || self.incomplete.is_empty() && bytes.iter().all(is_plain) {
+        if self.is_exact || (self.incomplete.is_empty() && bytes.iter().all(is_plain)) {
             self.out.write_all(bytes)?;
         } else {
             let escaped = self.escape(bytes);
@@ -142,7 +142,8 @@ fn escape_text(text: &str, escaped: &mut String) {
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
         let rest = characters.as_str();
-        if !needs_escape(character) || character == '\r' && rest.starts_with('\n') {
+        let starts_crlf = character == '\r' && rest.starts_with('\n');
+        if !needs_escape(character) || starts_crlf {
             escaped.push(character);
         } else if let Some(after_key) = rest.strip_prefix(&*KEY) {
             escaped.push(character);

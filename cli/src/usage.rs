@@ -90,8 +90,8 @@ fn suggest_parameter(error: &mut clap::Error, mut arguments: impl Iterator<Item 
 fn equivalent(error: &clap::Error) -> Option<(String, &'static str)> {
     let word = error
         .get(ContextKind::InvalidSubcommand)
-        .or(error.get(ContextKind::InvalidArg));
-    let word = word?.to_string();
+        .or(error.get(ContextKind::InvalidArg))?
+        .to_string();
     let (_, tip) = EQUIVALENTS
         .iter()
         .find(|(words, _)| words.contains(&word.as_str()))?;
@@ -117,11 +117,14 @@ fn error_from_clap(rendered: &str) -> Error {
         .map(str::trim)
         .filter(|line| !line.is_empty());
     let first = lines.next().unwrap_or_default();
-    let error = Error::new(Code::Usage, first.trim_start_matches("error: "));
-    lines.fold(error, |error, line| match line.strip_prefix("tip: ") {
-        Some(tip) => error.with_help(tip),
-        None => error.with_detail(line),
-    })
+    let mut error = Error::new(Code::Usage, first.trim_start_matches("error: "));
+    for line in lines {
+        error = match line.strip_prefix("tip: ") {
+            Some(tip) => error.with_help(tip),
+            None => error.with_detail(line),
+        };
+    }
+    error
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! `dagmar bench --on`: the same graphs on a cluster, timed from the client.
 
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, bail};
+use anyhow::bail;
 use dagmar_api::{RunService, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
@@ -33,9 +34,9 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
     let started_at = Instant::now();
     let run = cluster.submit(measured.into())?.run;
     let submitted = started_at.elapsed();
-    let background = session.service.clone();
-    let large = large.map(|large| {
-        std::thread::spawn(move || background.submit(large.into()).map(|started| started.run))
+    let service = session.service.clone();
+    let submitter = large.map(|large| {
+        std::thread::spawn(move || service.submit(large.into()).map(|started| started.run))
     });
     wait(cluster, &run)?;
     let wall = started_at.elapsed();
@@ -51,15 +52,15 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         Vec::new()
     };
 
-    let contention = large.map(|large| {
-        let background = large
-            .join()
-            .map_err(|_| anyhow!("the second submission failed"))??;
-        let background = cluster.run_log(&background)?.record;
-        concurrent_hops(&hops, background.submitted_at, &background)
-    });
-    let contention = contention.transpose()?;
-    let mut hops: Vec<Duration> = hops.iter().map(|(_, duration)| *duration).collect();
+    let contention = match submitter.map(JoinHandle::join) {
+        None => None,
+        Some(Err(_)) => bail!("the second submission failed"),
+        Some(Ok(large_run)) => {
+            let record = cluster.run_log(&large_run?)?.record;
+            Some(concurrent_hops(&hops, record.submitted_at, &record)?)
+        }
+    };
+    let mut durations: Vec<Duration> = hops.iter().map(|hop| hop.duration).collect();
     Ok(BenchReport {
         shape: value_name(arguments.shape),
         function: value_name(arguments.function),
@@ -68,8 +69,8 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         wall_s: wall.as_secs_f64(),
         trials_per_s: nodes as f64 / wall.as_secs_f64(),
         submitted_s: submitted.as_secs_f64(),
-        hop_p50_ms: quantile_ms(&mut hops, 0.5),
-        hop_p99_ms: quantile_ms(&mut hops, 0.99),
+        hop_p50_ms: quantile_ms(&mut durations, 0.5),
+        hop_p99_ms: quantile_ms(&mut durations, 0.99),
         concurrent: contention,
         cluster: Some(ClusterReport {
             workers: workers.count,

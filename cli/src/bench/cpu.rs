@@ -40,19 +40,22 @@ pub fn resident_trimmed() -> u64 {
     unsafe { libc::malloc_trim(0) };
     // If the kernel cannot reset the peak, earlier use counts too.
     let _ = std::fs::write("/proc/self/clear_refs", "5");
-    resident().0
+    resident()
 }
 
-/// Reads resident memory and its peak, in bytes.
-pub fn resident() -> (u64, u64) {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = |key: &str| {
-        let rest = status.lines().find_map(|line| line.strip_prefix(key))?;
-        rest.trim()
-            .trim_end_matches(" kB")
-            .parse::<u64>()
-            .ok()
-            .map(|kib| kib << 10)
-    };
-    (line("VmRSS:").unwrap_or(0), line("VmHWM:").unwrap_or(0))
+/// Resident memory, in bytes.
+pub fn resident() -> u64 {
+    process_status_bytes("VmRSS:").unwrap_or(0)
+}
+
+/// The peak of resident memory, in bytes.
+pub fn resident_peak() -> u64 {
+    process_status_bytes("VmHWM:").unwrap_or(0)
+}
+
+fn process_status_bytes(key: &str) -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let value = status.lines().find_map(|line| line.strip_prefix(key))?;
+    let kib: u64 = value.trim().trim_end_matches(" kB").parse().ok()?;
+    Some(kib << 10)
 }

@@ -254,7 +254,7 @@ fn measure_embedded(
     let number = run_number(&handle, run.clone())?;
     wait_until_ready(&handle, number)?;
     let submitted = started_at.elapsed();
-    let (memory_ready, _) = resident();
+    let memory_ready = resident();
 
     let runs = embedded.runs();
     let background = background
@@ -266,7 +266,7 @@ fn measure_embedded(
     }
 
     check_succeeded(&handle, number, nodes)?;
-    let (_, memory_peak) = resident();
+    let memory_peak = cpu::resident_peak();
     let runs = embedded.runs();
     let hops = if is_chain {
         hops_of(runs.run_log(&run)?)?
@@ -295,7 +295,7 @@ fn measure_embedded(
         memory_ready: memory_ready.saturating_sub(memory_before),
         memory_growth: memory_peak.saturating_sub(memory_before),
         concurrent_hops,
-        hops: hops.iter().map(|(_, duration)| *duration).collect(),
+        hops: hops.iter().map(|hop| hop.duration).collect(),
     })
 }
 
@@ -389,22 +389,29 @@ fn wait_for_end(
     }
 }
 
-/// Returns the start time of each trial in a chain, and the time since the previous one.
-fn hops_of(run_log: RunLog) -> anyhow::Result<Vec<(WallTime, Duration)>> {
+/// The time from the start of one trial in a chain to the start of the next.
+struct Hop {
+    ended_at: WallTime,
+    duration: Duration,
+}
+
+fn hops_of(run_log: RunLog) -> anyhow::Result<Vec<Hop>> {
     let mut started_at = Vec::new();
     for entry in run_log.entries {
         if let RunLogEntry::Node(node) = entry? {
             started_at.extend(node.attempts.first().map(|attempt| attempt.started_at));
         }
     }
-    let pairs = started_at.windows(2);
-    let hop = |pair: &[WallTime]| Duration::from_micros(pair[1].0.abs_diff(pair[0].0));
-    Ok(pairs.map(|pair| (pair[1], hop(pair))).collect())
+    let hops = started_at.windows(2).map(|pair| Hop {
+        ended_at: pair[1],
+        duration: Duration::from_micros(pair[1].0.abs_diff(pair[0].0)),
+    });
+    Ok(hops.collect())
 }
 
 /// Summarises the hops between the submission of another run and its end.
 fn concurrent_hops(
-    hops: &[(WallTime, Duration)],
+    hops: &[Hop],
     started_at: WallTime,
     other: &RunRecord,
 ) -> anyhow::Result<ConcurrentHops> {
@@ -415,10 +422,11 @@ fn concurrent_hops(
             "increase --tasks",
         )
     })?;
-    let during = hops
+    let mut times: Vec<Duration> = hops
         .iter()
-        .filter(|(at, _)| (started_at..=ended).contains(at));
-    let mut times: Vec<Duration> = during.map(|(_, duration)| *duration).collect();
+        .filter(|hop| (started_at..=ended).contains(&hop.ended_at))
+        .map(|hop| hop.duration)
+        .collect();
     let mut hop = |quantile| {
         quantile_ms(&mut times, quantile).ok_or_else(|| {
             unmeasurable(

@@ -47,10 +47,14 @@ pub fn workload(shape: Shape, function: BenchFunction, tasks: u32) -> Workload {
         }
     };
 
-    let (sections, composites, parameters) = match shape {
-        Shape::Wide => (vec![wide(kind, tasks)], Vec::new(), Vec::new()),
-        Shape::Chain => (vec![chain(kind, tasks)], Vec::new(), Vec::new()),
-        Shape::Layers => (vec![layers(kind, tasks)], Vec::new(), Vec::new()),
+    let GraphParts {
+        sections,
+        composites,
+        parameters,
+    } = match shape {
+        Shape::Wide => GraphParts::flat(wide(kind, tasks)),
+        Shape::Chain => GraphParts::flat(chain(kind, tasks)),
+        Shape::Layers => GraphParts::flat(layers(kind, tasks)),
         Shape::Map => map(kind, tasks),
     };
 
@@ -121,7 +125,21 @@ fn layers(kind: NodeKind, tasks: u32) -> Section {
     section.finish()
 }
 
-type GraphParts = (Vec<Section>, Vec<Composite>, Vec<(Arc<str>, Value)>);
+struct GraphParts {
+    sections: Vec<Section>,
+    composites: Vec<Composite>,
+    parameters: Vec<(Arc<str>, Value)>,
+}
+
+impl GraphParts {
+    fn flat(root: Section) -> Self {
+        GraphParts {
+            sections: vec![root],
+            composites: Vec::new(),
+            parameters: Vec::new(),
+        }
+    }
+}
 
 fn map(kind: NodeKind, tasks: u32) -> GraphParts {
     let mut root = SectionBuilder::default();
@@ -145,10 +163,9 @@ fn map(kind: NodeKind, tasks: u32) -> GraphParts {
     }
 
     items.push(']');
-    let items = Value::from_raw_json(items);
-    (
-        vec![root.finish(), body.finish()],
-        vec![Composite::new(mode)],
-        vec![(ITEMS.into(), items)],
-    )
+    GraphParts {
+        sections: vec![root.finish(), body.finish()],
+        composites: vec![Composite::new(mode)],
+        parameters: vec![(ITEMS.into(), Value::from_raw_json(items))],
+    }
 }

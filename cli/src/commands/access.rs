@@ -163,22 +163,22 @@ fn discover_coordinators(endpoints: &AddressList, path: &Path) {
 }
 
 fn list() -> CommandResult {
-    for SavedContext {
-        name,
-        addresses,
-        role,
-        expires_at,
-        ..
-    } in contexts::list()?
-    {
+    for context in contexts::list()? {
+        let SavedContext {
+            name,
+            addresses,
+            role,
+            expires_at,
+            ..
+        } = context;
         let address =
             addresses.map_or_else(String::new, |addresses| addresses.to_comma_separated());
         let role = role.map_or("member", Role::as_str);
         let until = expires_at.rfc3339();
-        let namespace =
-            Some(contexts::saved_namespace(&name)?).filter(|namespace| !namespace.is_default());
-        let namespace =
-            namespace.map_or_else(String::new, |namespace| format!("  namespace {namespace}"));
+        let namespace = match contexts::saved_namespace(&name)? {
+            saved if saved.is_default() => String::new(),
+            saved => format!("  namespace {saved}"),
+        };
         print_line(format!(
             "{name:<16} {address:<24} {role:<10} until {}{namespace}",
             &until[..10]

@@ -142,13 +142,13 @@ fn create(
     let is_text = arguments.output == OutputFormat::Table;
     let mut exit = Exit::Success;
     let count = format_count(partitions.len() as u64, "partition");
-    let count = format!("{count}, at most {} at a time", arguments.max);
+    let extent = format!("{count}, at most {} at a time", arguments.max);
     match &mut backfill {
         Some(backfill) => {
             let id = backfill.id;
             if is_text {
                 let name = escaped(&backfill.pipeline);
-                print_line(format!("started backfill {id} of {name}: {count}"))?;
+                print_line(format!("started backfill {id} of {name}: {extent}"))?;
             }
 
             if arguments.wait {
@@ -167,7 +167,7 @@ fn create(
         None if partitions.is_empty() => print_line("no partition matches; nothing to run")?,
         None => {
             print_lines(pipelines::partition_table(&partitions, &session.out))?;
-            print_line(format!("would run {count}"))?;
+            print_line(format!("would run {extent}"))?;
         }
     }
 

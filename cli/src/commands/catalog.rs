@@ -15,6 +15,7 @@ use dagmar_common::time::Span;
 use dagmar_proto::convert::{duration, span};
 use dagmar_proto::v1;
 use dagmar_runs::catalog::{download, lineage};
+use dagmar_storage::BlobStore;
 use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;
@@ -269,11 +270,14 @@ fn cat(session: &Session, selector: v1::ArtifactSelector) -> Result<(), Failure>
 }
 
 fn get_values(session: &Session, to: &Path) -> Result<(), Failure> {
-    let values: Option<Vec<Json>> = serde_json::from_reader(io::stdin().lock()).ok();
-    let values: Option<Vec<DataRef>> =
-        values.and_then(|values| values.iter().map(DataRef::from_json).collect());
     let invalid = || Error::new(Code::Usage, "expected a list of file and directory values");
-    for (index, data) in values.ok_or_else(invalid)?.iter().enumerate() {
+    let values: Vec<Json> = serde_json::from_reader(io::stdin().lock()).map_err(|_| invalid())?;
+    let references: Vec<DataRef> = values
+        .iter()
+        .map(DataRef::from_json)
+        .collect::<Option<_>>()
+        .ok_or_else(invalid)?;
+    for (index, data) in references.iter().enumerate() {
         download::download_reference(&*session.service, data, &to.join(index.to_string()))?;
     }
     Ok(())
@@ -331,7 +335,7 @@ fn lineage_request(
         ..Default::default()
     };
 
-    // Traces have paths without symbolic links.
+    // Resolve symbolic links as the tracer does, or the path would match no trace.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let root = resolve(session.project.root());
     let path = resolve(&root.join(argument));
@@ -363,38 +367,41 @@ fn lineage_request(
 fn paths(session: &Session, files: &[PathBuf], output: OutputFormat) -> Result<(), Failure> {
     let service = &*session.service;
     let catalog = session.directory()?.catalog()?;
-    let digest = |file: &PathBuf| Digest::from_hex(file.to_str()?);
+    let hashes: Vec<Digest> = files.iter().filter_map(|file| parse_digest(file)).collect();
 
     // One request usually gets all hashes. If not, the loop below finds out which one is missing.
-    match service.download_blobs(&Vec::from_iter(files.iter().filter_map(digest)), catalog) {
+    match service.download_blobs(&hashes, catalog) {
         Err(error) if error.code != Code::NotFound => return Err(error.into()),
         _ => {}
     }
-    let store = |file: &PathBuf| {
-        if let Some(selector) = parse_selector(session, file)? {
-            let artifact = service.artifact(selector)?;
-            return download::store_file(service, &artifacts::stored_content(&artifact)?, catalog);
-        }
-        let blob = digest(file).ok_or_else(|| {
-            let file = display_path(file);
-            Error::new(
-                Code::Usage,
-                format!("invalid artifact {file}: expected RUN:PATH or a SHA-256"),
-            )
-            .with_help("dagmar catalog path RUN:PATH")
-        })?;
-        download::store_blob(service, blob, catalog)
-    };
-
-    let paths = files
-        .iter()
-        .map(|file| store(file).map(|path| path.display().to_string()));
-    let paths = paths.collect::<Result<Vec<String>, Error>>()?;
+    let mut paths = Vec::new();
+    for file in files {
+        paths.push(store_locally(session, file, catalog)?.display().to_string());
+    }
     match output {
         OutputFormat::Json => print_json(&json!(paths))?,
         OutputFormat::Table => print_lines(paths)?,
     }
     Ok(())
+}
+
+fn parse_digest(argument: &Path) -> Option<Digest> {
+    Digest::from_hex(argument.to_str()?)
+}
+
+/// Returns the path in `catalog` of a file given as `RUN[/STEP]:PATH` or by its hash.
+fn store_locally(session: &Session, file: &Path, catalog: &BlobStore) -> Result<PathBuf, Error> {
+    let service = &*session.service;
+    if let Some(selector) = parse_selector(session, file)? {
+        let artifact = service.artifact(selector)?;
+        return download::store_file(service, &artifacts::stored_content(&artifact)?, catalog);
+    }
+    let Some(blob) = parse_digest(file) else {
+        let file = display_path(file);
+        let message = format!("invalid artifact {file}: expected RUN:PATH or a SHA-256");
+        return Err(Error::new(Code::Usage, message).with_help("dagmar catalog path RUN:PATH"));
+    };
+    download::store_blob(service, blob, catalog)
 }
 
 fn collect_garbage(

@@ -139,9 +139,11 @@ fn add(client: &Client, members: &[Coordinator], new: &str) -> Result<String, Er
 /// Removes a coordinator, and reports it. A leader first hands over to another voter.
 fn remove(client: &Client, members: &[Coordinator], query: &str) -> Result<String, Error> {
     let member = find_member(members, query)?;
-    let may_lead = |other: &&Coordinator| other.is_voter && other.is_reachable && !other.is_leader;
+    let successor = members
+        .iter()
+        .find(|other| other.is_voter && other.is_reachable && !other.is_leader);
     if member.is_leader
-        && let Some(next) = members.iter().find(may_lead)
+        && let Some(next) = successor
     {
         client.transfer_leadership(next.replica_id)?;
     }
@@ -158,7 +160,7 @@ fn remove(client: &Client, members: &[Coordinator], query: &str) -> Result<Strin
 
 fn back_up(client: &Client, file: &Path) -> Result<(), Error> {
     let write_error = |error| Error::storage("write", file, &error);
-    // The parameters of runs may be secret.
+    // Only the owner may read the file, because the parameters of runs may be secret.
     let mut backup = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -228,32 +230,37 @@ fn find_new_member<'a>(
     remaining: Vec<&Coordinator>,
     new: &str,
 ) -> Result<&'a Coordinator, Error> {
-    find_member(members, new).map_err(|error| {
-        if error.code != Code::NotFound {
-            return error;
-        }
-        if members.is_empty() {
-            return Error::new(Code::Usage, "this coordinator is not configured for replication")
-                .with_detail("start it with --members and --store to add more coordinators")
-                .with_help("dagmar help high-availability");
-        }
+    match find_member(members, new) {
+        Err(error) if error.code == Code::NotFound => {}
+        found => return found,
+    }
+    if members.is_empty() {
+        let message = "this coordinator is not configured for replication";
+        return Err(Error::new(Code::Usage, message)
+            .with_detail("start it with --members and --store to add more coordinators")
+            .with_help("dagmar help high-availability"));
+    }
 
-        let members = remaining.iter().map(|member| &*member.peer_address).chain([new]);
-        let members = members.collect::<Vec<_>>().join(",");
-        Error::new(Code::NotFound, format!("{new} has not joined yet")).with_help(format!(
-            "dagmar coordinator --members {members} …    on {new}, with only the cluster's certificate \
-             authority in --data"
-        ))
-    })
+    let mut peers: Vec<&str> = remaining
+        .iter()
+        .map(|member| &*member.peer_address)
+        .collect();
+    peers.push(new);
+    let help = format!(
+        "dagmar coordinator --members {} …    on {new}, with only the cluster's certificate \
+         authority in --data",
+        peers.join(",")
+    );
+    Err(Error::new(Code::NotFound, format!("{new} has not joined yet")).with_help(help))
 }
 
 /// Waits for the new coordinator to become a voter; None on timeout.
 fn wait_until_voter(client: &Client, new: &Coordinator) -> Result<Option<Coordinator>, Error> {
-    let is_new = |member: &Coordinator| member.replica_id == new.replica_id;
-    let has_vote = |member: &Coordinator| is_new(member) && member.is_voter && member.is_reachable;
     let started_at = Instant::now();
     loop {
-        let voter = client.members()?.into_iter().find(has_vote);
+        let voter = client.members()?.into_iter().find(|member| {
+            member.replica_id == new.replica_id && member.is_voter && member.is_reachable
+        });
         if voter.is_some() || started_at.elapsed() > VOTER_TIMEOUT {
             return Ok(voter);
         }

@@ -26,18 +26,15 @@ pub struct ConvertArguments {
 
 /// Reports the conversion of each file, and writes the result if an output directory is given.
 pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandResult {
-    let texts = arguments.files.iter().map(|file| {
-        std::fs::read_to_string(file).map_err(|error| match error.kind() {
-            std::io::ErrorKind::IsADirectory => directory_error(file),
-            _ => Error::storage("read", file, &error),
-        })
-    });
-    let texts = texts.collect::<Result<Vec<_>, _>>()?;
-    let targets = arguments
-        .output
-        .as_deref()
-        .map(|dir| targets(dir, &arguments.files));
-    let targets = targets.transpose()?;
+    let texts = arguments
+        .files
+        .iter()
+        .map(|file| read(file))
+        .collect::<Result<Vec<_>, _>>()?;
+    let targets = match &arguments.output {
+        Some(dir) => Some(targets(dir, &arguments.files)?),
+        None => None,
+    };
     let mut out = stdout();
     let mut exit = Exit::Success;
     for (number, (file, text)) in arguments.files.iter().zip(&texts).enumerate() {
@@ -48,12 +45,11 @@ pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandRe
             unresolved,
             ..
         } = &conversion;
-        let notes = translated
-            .iter()
-            .map(|note| ('+', note))
-            .chain(unresolved.iter().map(|note| ('!', note)));
-        for (mark, note) in notes {
-            writeln!(out, "  {mark} {}", format_note(note))?;
+        for note in translated {
+            writeln!(out, "  + {}", format_note(note))?;
+        }
+        for note in unresolved {
+            writeln!(out, "  ! {}", format_note(note))?;
         }
 
         if translated.is_empty() && unresolved.is_empty() {
@@ -73,18 +69,20 @@ pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandRe
     Ok(exit)
 }
 
+fn read(file: &Path) -> Result<String, Error> {
+    std::fs::read_to_string(file).map_err(|error| match error.kind() {
+        std::io::ErrorKind::IsADirectory => directory_error(file),
+        _ => Error::storage("read", file, &error),
+    })
+}
+
 /// The output paths in `dir`, which mirror the input paths below their common ancestor. Fails
 /// before anything is written if one of them exists.
 fn targets(dir: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
-    let absolute = files.iter().map(|file| {
-        let parent = file
-            .parent()
-            .filter(|parent| !parent.as_os_str().is_empty());
-        let parent = std::fs::canonicalize(parent.unwrap_or(Path::new(".")));
-        let parent = parent.map_err(|error| Error::storage("read", file, &error))?;
-        Ok(parent.join(file.file_name().unwrap_or_default()))
-    });
-    let absolute = absolute.collect::<Result<Vec<_>, Error>>()?;
+    let absolute = files
+        .iter()
+        .map(|file| with_canonical_parent(file))
+        .collect::<Result<Vec<_>, _>>()?;
     let mut common_ancestor = absolute
         .first()
         .and_then(|file| file.parent())
@@ -96,14 +94,24 @@ fn targets(dir: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
         common_ancestor = common_ancestor.parent().unwrap_or(Path::new("/"));
     }
 
-    let targets = absolute
+    let targets: Vec<_> = absolute
         .iter()
-        .map(|file| dir.join(file.strip_prefix(common_ancestor).unwrap_or(file)));
-    let targets: Vec<_> = targets.collect();
+        .map(|file| dir.join(file.strip_prefix(common_ancestor).unwrap_or(file)))
+        .collect();
     match targets.iter().find(|target| target.exists()) {
         Some(target) => Err(exists_error(target)),
         None => Ok(targets),
     }
+}
+
+fn with_canonical_parent(file: &Path) -> Result<PathBuf, Error> {
+    let parent = match file.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    };
+    let canonical =
+        std::fs::canonicalize(parent).map_err(|error| Error::storage("read", file, &error))?;
+    Ok(canonical.join(file.file_name().unwrap_or_default()))
 }
 
 fn directory_error(path: &Path) -> Error {

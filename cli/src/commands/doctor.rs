@@ -53,22 +53,18 @@ pub fn execute(
         ("runs", runs(session)),
         ("open files", open_files()),
         ("python", python(session)),
-        (
-            "tracing",
-            dagmar_worker::tracer_check::check().map(|()| "available".to_owned()),
-        ),
+        ("tracing", tracer()),
     ];
-    checks.extend(
-        arguments
-            .file
-            .as_deref()
-            .map(|file| ("pipeline", pipeline(session, file))),
-    );
-    checks.extend(cluster.map(|cluster| ("cluster", cluster_status(cluster))));
+    if let Some(file) = &arguments.file {
+        checks.push(("pipeline", pipeline(session, file)));
+    }
+    if let Some(cluster) = cluster {
+        checks.push(("cluster", cluster_status(cluster)));
+    }
     let health = cluster.map(Client::health);
     match &health {
         Some(Ok(results)) => checks.extend(coordinator_checks(results)),
-        // Usually the same error as that of the cluster's status.
+        // If the `cluster` check has failed too, this would usually repeat its error.
         Some(Err(error)) if checks.last().is_some_and(|(_, status)| status.is_ok()) => {
             checks.push(("health", Err(error.clone())));
         }
@@ -107,11 +103,16 @@ pub fn execute(
     Ok(exit)
 }
 
+fn tracer() -> Check {
+    dagmar_worker::tracer_check::check()?;
+    Ok("available".to_owned())
+}
+
 fn directory(session: &BaseSession) -> Check {
     session.state()?;
     let root = session.project.root();
-    let space = rustix::fs::statvfs(root);
-    let space = space.map_err(|error| Error::storage("inspect", root, &error.into()))?;
+    let space = rustix::fs::statvfs(root)
+        .map_err(|error| Error::storage("inspect", root, &error.into()))?;
     let free = space.f_bavail.saturating_mul(space.f_frsize);
     let summary = format!("{} free", format_bytes(free));
     if free < FREE_BYTES_MIN {
@@ -164,7 +165,7 @@ fn open_files() -> Check {
     }
 }
 
-/// Only Python steps need it, so its absence is not an error.
+/// A missing interpreter is not an error, since only Python steps need one.
 fn python(session: &BaseSession) -> Check {
     let interpreter = session.python.runtime()?.interpreter;
     let output = Command::new(&interpreter)
@@ -223,27 +224,31 @@ fn cluster_status(cluster: &Client) -> Check {
     ))
 }
 
-/// The coordinators' own health checks: one line for a check that all pass, else one for each that
-/// fails it.
+/// The coordinators' own health checks. A check gets one line if it passes everywhere, and
+/// otherwise one line for each coordinator on which it fails.
 fn coordinator_checks(results: &[v1::HealthCheck]) -> Vec<(&str, Check)> {
     let mut lines: Vec<(&str, Check)> = Vec::new();
     for name in results.iter().map(|result| result.name.as_str()) {
         if lines.iter().any(|(listed, _)| *listed == name) {
             continue;
         }
-        let results = || results.iter().filter(|result| result.name == name);
-        if results().all(|result| result.error.is_none()) {
-            let coordinators = format_count(results().count() as u64, "coordinator");
+        let outcomes: Vec<_> = results
+            .iter()
+            .filter(|result| result.name == name)
+            .collect();
+        if outcomes.iter().all(|outcome| outcome.error.is_none()) {
+            let coordinators = format_count(outcomes.len() as u64, "coordinator");
             lines.push((name, Ok(format!("passes on {coordinators}"))));
         }
-
-        lines.extend(results().filter_map(|result| {
-            let mut error = Error::from(result.error.clone()?);
-            if !result.coordinator.is_empty() {
-                error.message = format!("{}: {}", result.coordinator, error.message);
+        for outcome in outcomes {
+            let Some(mut error) = outcome.error.clone().map(Error::from) else {
+                continue;
+            };
+            if !outcome.coordinator.is_empty() {
+                error.message = format!("{}: {}", outcome.coordinator, error.message);
             }
-            Some((name, Err(error)))
-        }));
+            lines.push((name, Err(error)));
+        }
     }
     lines
 }

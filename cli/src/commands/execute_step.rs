@@ -62,8 +62,10 @@ pub struct ExecuteStepArguments {
 }
 
 pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandResult {
-    let step = arguments.step.as_deref().map(dagmar_export::unescape_path);
-    let step = step.as_deref().map(parse_step_path).transpose()?;
+    let step = match &arguments.step {
+        Some(escaped) => Some(parse_step_path(&dagmar_export::unescape_path(escaped))?),
+        None => None,
+    };
     let run = open(session, arguments, step.as_deref())?;
     let Some(path) = &step else {
         let completion = run.finalize()?;
@@ -165,8 +167,10 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
         Some(reason.to_string())
     };
 
-    let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
-    let line = format!("{path} {outcome}{reason}");
+    let line = match reason {
+        Some(reason) => format!("{path} {outcome}: {reason}"),
+        None => format!("{path} {outcome}"),
+    };
     session.hint(&line);
     write_termination_message(arguments, &line);
 
@@ -183,7 +187,7 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
 /// Writes a message that the other engine displays for this process.
 fn write_termination_message(arguments: &ExecuteStepArguments, line: &str) {
     if let Some(file) = &arguments.message {
-        // The output of this process has the same line.
+        // A failed write loses nothing: the output of this process has the same line.
         let _ = std::fs::write(file, line);
     }
 }

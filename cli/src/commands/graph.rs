@@ -80,9 +80,9 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
         .into());
     }
 
-    let is_pipeline = |target: &str| target == source::STDIN || source::is_file(Path::new(target));
-    let is_run = |target: &&str| arguments.timeline || !is_pipeline(target);
-    if let Some(reference) = target.filter(is_run) {
+    if let Some(reference) = target
+        && (arguments.timeline || !is_pipeline(reference))
+    {
         let service = &*session.service;
         let RunTarget { run, path, .. } = session.resolve(reference)?;
         if format == GraphFormat::Html {
@@ -105,8 +105,9 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
         let mut source = source::collect(session, "graph", file, &arguments.parameters)?;
         source.is_graph_only = true;
         let compiled = source.compile().map_err(Failure::Rejected)?;
-        let corrupt = |error| Error::new(Code::Internal, format!("the graph is corrupt: {error}"));
-        let graph = decode(&compiled.graph).map_err(corrupt)?;
+        let graph = decode(&compiled.graph).map_err(|error| {
+            Error::new(Code::Internal, format!("the graph is corrupt: {error}"))
+        })?;
         write(
             &mut out,
             &graph,
@@ -117,6 +118,10 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
     }
     out.flush()?;
     Ok(Exit::Success)
+}
+
+fn is_pipeline(target: &str) -> bool {
+    target == source::STDIN || source::is_file(Path::new(target))
 }
 
 fn write(
@@ -173,7 +178,7 @@ fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Resul
     let mut start = summary.submitted_at;
     let mut end = summary.ended_at.unwrap_or_else(dagmar_daemon::clock::wall);
     if !path.is_empty() {
-        // A part of a long run fills the whole diagram.
+        // Narrow the time axis to the selected steps, which may be a small part of a long run.
         start = rows
             .iter()
             .filter_map(|row| row.ready_at.or(row.started_at))
@@ -210,17 +215,15 @@ fn expand(
             break;
         }
 
-        let is_collapsed =
-            |row: &TimelineRow| row.counts.total() > 0 && !expanded.contains(&row.path);
-        let order = |row: &TimelineRow| {
-            (
-                row.status != NodeStatus::Failed,
-                row.path.matches('.').count(),
-            )
-        };
-
-        let collapsed = rows.iter().enumerate().filter(|(_, row)| is_collapsed(row));
-        let Some((index, row)) = collapsed.min_by_key(|(_, row)| order(row)) else {
+        let next = rows
+            .iter()
+            .enumerate()
+            .filter(|(_, row)| row.counts.total() > 0 && !expanded.contains(&row.path))
+            .min_by_key(|(_, row)| {
+                let depth = row.path.matches('.').count();
+                (row.status != NodeStatus::Failed, depth)
+            });
+        let Some((index, row)) = next else {
             break;
         };
 

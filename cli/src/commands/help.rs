@@ -113,16 +113,17 @@ fn topic_help(topic: &str) -> Result<String, Error> {
     let matches = guides.search(topic.trim_end_matches(".md"));
     let best = matches.first();
 
-    let explanations = dagmar_compiler::explain(topic);
-    let explanations = explanations
-        .iter()
-        .map(|explanation| explanation_help(topic, explanation));
-    let mut parts: Vec<String> = command.into_iter().chain(explanations).collect();
+    let mut parts = Vec::from_iter(command);
+    for explanation in &dagmar_compiler::explain(topic) {
+        parts.push(explanation_help(topic, explanation));
+    }
     if !parts.is_empty() {
-        let related = best.filter(|best| best.relevance >= Relevance::Heading);
-        let related =
-            related.filter(|found| !parts.concat().contains(&help_command(&found.guide.name)));
-        parts.extend(related.map(|found| format!("See also: {}", search_result(found))));
+        if let Some(best) = best
+            && best.relevance >= Relevance::Heading
+            && !parts.concat().contains(&help_command(&best.guide.name))
+        {
+            parts.push(format!("See also: {}", search_result(best)));
+        }
         return Ok(parts.join("\n"));
     }
 
@@ -173,13 +174,12 @@ fn explanation_help(topic: &str, explanation: &Explanation) -> String {
         guide,
     } = explanation;
     let mut help = format!("{topic} ({context})\n  {text}\n");
-    help.extend(
-        details
-            .iter()
-            .map(|(label, value)| format!("  {label}: {value}\n")),
-    );
-    let stem = guide.and_then(|path| path.rsplit('/').next());
-    help.extend(stem.map(|stem| format!("  See: {}\n", help_command(stem))));
+    for (label, value) in details {
+        help += &format!("  {label}: {value}\n");
+    }
+    if let Some(stem) = guide.and_then(|path| path.rsplit('/').next()) {
+        help += &format!("  See: {}\n", help_command(stem));
+    }
     help
 }
 

@@ -73,7 +73,8 @@ fn import_file(session: &Session, file: &str) -> Result<Vec<RunId>, Error> {
 
 fn configured_store(session: &Session, arguments: &ImportArguments) -> Result<String, Error> {
     let files = source::configuration(&session.project, arguments.config.as_deref());
-    let store = files.read().0.shared_store().map(str::to_owned);
+    let (configuration, _) = files.read();
+    let store = configuration.shared_store().map(str::to_owned);
     store.ok_or_else(|| with_usage(Error::new(Code::Usage, "no source to import from")))
 }
 

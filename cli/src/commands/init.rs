@@ -34,8 +34,8 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
         format!("dagmar run {file}")
     };
 
-    let new = OpenOptions::new().write(true).create_new(true).open(&path);
-    let mut new = new.map_err(|error| match error.kind() {
+    let created = OpenOptions::new().write(true).create_new(true).open(&path);
+    let mut new = created.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => Error::new(
             Code::Usage,
             format!("{} already exists", arguments.file.display()),

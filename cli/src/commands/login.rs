@@ -67,14 +67,12 @@ pub fn execute(
 
 /// Such as `viewer, submitter in ml`.
 fn roles(login: &v1::LoginSession) -> String {
-    let cluster = Some(login.cluster_role.clone()).filter(|role| !role.is_empty());
-    let others = login
-        .namespace_roles
-        .iter()
-        .map(|grant| format!("{} in {}", grant.role, grant.namespace));
-    cluster
-        .into_iter()
-        .chain(others)
-        .collect::<Vec<_>>()
-        .join(", ")
+    let mut roles = Vec::new();
+    if !login.cluster_role.is_empty() {
+        roles.push(login.cluster_role.clone());
+    }
+    for grant in &login.namespace_roles {
+        roles.push(format!("{} in {}", grant.role, grant.namespace));
+    }
+    roles.join(", ")
 }

@@ -3,6 +3,8 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand};
+use dagmar_client::Client;
+use dagmar_common::error::Error;
 use dagmar_common::member::Role;
 use dagmar_common::namespace::Namespace;
 use dagmar_proto::convert::role_to_wire;
@@ -87,16 +89,6 @@ pub fn execute(
     action: &MemberAction,
 ) -> CommandResult {
     let (_, client) = connect_or_local(on, token_file)?;
-    let set_role = |member: &str, role: Option<Role>, scope: &RoleScope| {
-        let changed = client.set_role(v1::SetRoleRequest {
-            member: member.to_owned(),
-            role: role.map(role_to_wire).unwrap_or_default(),
-            namespaces: scope.names(),
-            all_namespaces: scope.all_namespaces,
-        });
-        changed.map(|changed| format!("{member}: {}", render::roles(&changed.roles)))
-    };
-
     match action {
         MemberAction::Ls { output } => {
             let members = client.identities()?;
@@ -112,8 +104,10 @@ pub fn execute(
             member,
             role,
             scope,
-        } => print_line(set_role(member, Some(*role), scope)?)?,
-        MemberAction::Unset { member, scope } => print_line(set_role(member, None, scope)?)?,
+        } => print_line(set_role(&client, member, Some(*role), scope)?)?,
+        MemberAction::Unset { member, scope } => {
+            print_line(set_role(&client, member, None, scope)?)?
+        }
         MemberAction::Rm { member } => {
             client.remove_member(v1::RemoveMemberRequest {
                 member: member.clone(),
@@ -122,4 +116,20 @@ pub fn execute(
         }
     }
     Ok(Exit::Success)
+}
+
+/// Grants `role`, or removes the role if it is None. Returns a line with the member's new roles.
+fn set_role(
+    client: &Client,
+    member: &str,
+    role: Option<Role>,
+    scope: &RoleScope,
+) -> Result<String, Error> {
+    let changed = client.set_role(v1::SetRoleRequest {
+        member: member.to_owned(),
+        role: role.map(role_to_wire).unwrap_or_default(),
+        namespaces: scope.names(),
+        all_namespaces: scope.all_namespaces,
+    })?;
+    Ok(format!("{member}: {}", render::roles(&changed.roles)))
 }

@@ -28,7 +28,7 @@ const CURVES_MAX: usize = 200;
 /// The points to request for each curve of a table, and of a chart.
 const TABLE_POINTS: u32 = 100;
 const CHART_POINTS: u32 = 500;
-/// The process of a local run may exit in the middle of its response.
+/// The wait before a second read, if the process of a local run exits while it responds.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug, Args)]
@@ -140,8 +140,11 @@ fn select(session: &Session, arguments: &MetricsArguments) -> Result<Vec<RunTarg
     }
     let filter = &arguments.filter;
     let (runs, _) = dagmar_api::list_runs(&*session.service, filter.query(), RUNS_MAX)?;
-    let runs = runs.into_iter().rev();
-    Ok(runs.map(|run| RunTarget::run(run.run_id)).collect())
+    Ok(runs
+        .into_iter()
+        .rev()
+        .map(|run| RunTarget::run(run.run_id))
+        .collect())
 }
 
 /// Without `max_points`, the rows have no series.
@@ -151,7 +154,8 @@ fn load_rows(
     all_attempts: bool,
     max_points: Option<u32>,
 ) -> Result<Vec<MetricRow>, Error> {
-    let load = |target: &RunTarget| {
+    let mut responses = Vec::new();
+    for target in targets {
         let request = v1::GetMetricsRequest {
             run_id: target.run.to_string(),
             path: format_step_path(target.path.as_deref().unwrap_or_default()),
@@ -161,37 +165,19 @@ fn load_rows(
             include_series: max_points.is_some(),
             max_points: max_points.unwrap_or_default(),
         };
-        let read = || session.service.metrics(&request).and_then(collect_metrics);
-        match read() {
-            Err(error) if matches!(error.code, Code::Unreachable | Code::Interrupted) => {
-                std::thread::sleep(RETRY_DELAY);
-                read()
-            }
-            response => response,
-        }
-    };
-
-    let responses = targets.iter().map(load).collect::<Result<Vec<_>, _>>()?;
-    let differs = |name: &&String| {
-        let mut values = responses
-            .iter()
-            .map(|response| response.parameters_json.get(*name));
-        let first = values.next();
-        values.any(|value| Some(value) != first)
-    };
-
-    let names = responses
-        .iter()
-        .flat_map(|response| response.parameters_json.keys());
-    let differing: BTreeSet<String> = names.filter(differs).cloned().collect();
+        responses.push(read_with_retry(session, &request)?);
+    }
+    let differing = differing_parameters(&responses);
     let mut all = Vec::new();
     for (target, response) in targets.iter().zip(responses) {
-        let parameters = response.parameters_json.into_iter();
-        let parameters: BTreeMap<_, _> = parameters
+        let parameters: BTreeMap<_, _> = response
+            .parameters_json
+            .into_iter()
             .filter(|(name, _)| differing.contains(name))
             .collect();
-        let rows = response.attempts.into_iter();
-        let mut rows: Vec<_> = rows
+        let mut rows: Vec<_> = response
+            .attempts
+            .into_iter()
             .map(|attempt| MetricRow::new(&target.run, &parameters, attempt))
             .collect();
 
@@ -201,39 +187,60 @@ fn load_rows(
             .iter()
             .filter(|row| !row.metrics.is_empty() || !row.error.is_empty());
         let steps: BTreeSet<String> = recording.map(|row| row.pattern.clone()).collect();
-        rows.retain(|row| {
-            steps.contains(&row.pattern) || steps.is_empty() && target.path.is_some()
-        });
+        let keeps_all = steps.is_empty() && target.path.is_some();
+        rows.retain(|row| keeps_all || steps.contains(&row.pattern));
         all.append(&mut rows);
     }
     Ok(all)
 }
 
+fn read_with_retry(
+    session: &Session,
+    request: &v1::GetMetricsRequest,
+) -> Result<v1::GetMetricsResponse, Error> {
+    let read = || session.service.metrics(request).and_then(collect_metrics);
+    match read() {
+        Err(error) if matches!(error.code, Code::Unreachable | Code::Interrupted) => {
+            std::thread::sleep(RETRY_DELAY);
+            read()
+        }
+        response => response,
+    }
+}
+
+/// The names of the parameters that do not have the same value in all runs.
+fn differing_parameters(runs: &[v1::GetMetricsResponse]) -> BTreeSet<String> {
+    let mut differing = BTreeSet::new();
+    for (name, value) in runs.iter().flat_map(|run| &run.parameters_json) {
+        if runs
+            .iter()
+            .any(|run| run.parameters_json.get(name) != Some(value))
+        {
+            differing.insert(name.clone());
+        }
+    }
+    differing
+}
+
 /// Numbers come first, then other values as text, then NaN, then rows without the name.
 fn sort(rows: &mut [MetricRow], name: &str, is_descending: bool) -> Result<(), Error> {
     if !rows.is_empty() && rows.iter().all(|row| row.value(name).is_none()) {
-        let names = rows
+        let names: BTreeSet<String> = rows
             .iter()
-            .flat_map(|row| row.metrics.keys().chain(row.arguments.keys()));
-        let names: BTreeSet<String> = names.map(|name| escaped(name)).collect();
+            .flat_map(|row| row.metrics.keys().chain(row.arguments.keys()))
+            .map(|name| escaped(name))
+            .collect();
         let message = format!("no metric or argument is named `{}`", sanitize(name));
         let detail = format!("the names are {}", Vec::from_iter(names).join(", "));
         return Err(Error::new(Code::Usage, message).with_detail(detail));
     }
-
-    let rank = |json: Option<&str>| match json.map(step_metrics::number) {
-        Some(Some(number)) if !number.is_nan() => (0, number),
-        Some(None) => (1, 0.0),
-        Some(Some(_)) => (2, 0.0),
-        None => (3, 0.0),
-    };
 
     rows.sort_by(|a, b| {
         let a = a.value(name);
         let b = b.value(name);
         let (class_a, number_a) = rank(a);
         let (class_b, number_b) = rank(b);
-        let text = if class_a == 1 {
+        let text = if class_a == SortClass::Text {
             a.cmp(&b)
         } else {
             Ordering::Equal
@@ -247,6 +254,27 @@ fn sort(rows: &mut [MetricRow], name: &str, is_descending: bool) -> Result<(), E
         })
     });
     Ok(())
+}
+
+/// The kinds of values, in the order in which they are listed in both sort directions.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum SortClass {
+    Number,
+    Text,
+    NotANumber,
+    Missing,
+}
+
+/// The class of a value, and its number, which is 0 outside of [`SortClass::Number`].
+fn rank(json: Option<&str>) -> (SortClass, f64) {
+    let Some(json) = json else {
+        return (SortClass::Missing, 0.0);
+    };
+    match step_metrics::number(json) {
+        Some(number) if number.is_nan() => (SortClass::NotANumber, 0.0),
+        Some(number) => (SortClass::Number, number),
+        None => (SortClass::Text, 0.0),
+    }
 }
 
 fn no_metrics_error(runs: &[String]) -> Error {

@@ -334,22 +334,21 @@ fn check_namespace(
         CommandScope::Cluster => false,
         CommandScope::None => matches!(command, Command::Compile(_) | Command::Schedule(_)),
     };
-    match session
-        .namespace_flag()
-        .filter(|namespace| is_local && !namespace.is_default())
+    if let Some(namespace) = session.namespace_flag()
+        && is_local
+        && !namespace.is_default()
     {
-        None => Ok(()),
-        Some(namespace) => Err(Error::new(
-            Code::Usage,
-            format!("--namespace {namespace} needs a cluster"),
-        )
-        .with_detail("this command works in the current directory, which has no namespaces")
-        .with_help("select a cluster with --on ADDRESS, or remove --namespace")),
+        let message = format!("--namespace {namespace} needs a cluster");
+        return Err(Error::new(Code::Usage, message)
+            .with_detail("this command works in the current directory, which has no namespaces")
+            .with_help("select a cluster with --on ADDRESS, or remove --namespace"));
     }
+    Ok(())
 }
 
 fn success(result: Result<(), Error>) -> CommandResult {
-    Ok(result.map(|()| Exit::Success)?)
+    result?;
+    Ok(Exit::Success)
 }
 
 impl Command {

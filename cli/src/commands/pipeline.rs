@@ -152,8 +152,11 @@ fn diff(
         }
     }
 
-    let to_json = |file: &v1::Cause| json!({ "name": file.name, "text_diff": file.text_diff });
-    let files: Vec<_> = diff.files.iter().map(to_json).collect();
+    let files: Vec<_> = diff
+        .files
+        .iter()
+        .map(|file| json!({ "name": file.name, "text_diff": file.text_diff }))
+        .collect();
     Ok(Report {
         json: json!({ "changes": diff.changes, "files": files }),
         lines,

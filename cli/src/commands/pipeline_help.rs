@@ -39,14 +39,15 @@ pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
 
     let session = BaseSession::new(color, None).ok()?;
     let is_pipeline = source::is_file(&file) && source::function(&session, &file).is_none();
-    is_pipeline.then(|| {
-        let printed = print(&session, &file, parameters);
-        printed.unwrap_or_else(|failure| failure.print_to_stderr(&session.err, false))
-    })
+    if !is_pipeline {
+        return None;
+    }
+    let printed = print(&session, &file, parameters);
+    Some(printed.unwrap_or_else(|failure| failure.print_to_stderr(&session.err, false)))
 }
 
 fn print(session: &BaseSession, file: &Path, parameters: ParameterArguments) -> CommandResult {
-    // The values may be what the user needs help with.
+    // Ignore the given values, so that an invalid one does not prevent the help.
     let parameters = ParameterArguments {
         config: parameters.config,
         ..Default::default()
@@ -72,15 +73,12 @@ fn print(session: &BaseSession, file: &Path, parameters: ParameterArguments) -> 
 fn options() -> Vec<(String, String)> {
     let mut dagmar = Arguments::command();
     dagmar.build();
-    let arguments = || {
-        dagmar
-            .find_subcommand("run")
-            .into_iter()
-            .flat_map(|command| command.get_arguments())
-    };
+    let run = dagmar.find_subcommand("run");
 
     let options = OPTIONS.iter().filter_map(|id| {
-        let option = arguments().find(|argument| argument.get_id() == id)?;
+        let option = run?
+            .get_arguments()
+            .find(|argument| argument.get_id() == id)?;
         let short = option
             .get_short()
             .map_or("    ".to_owned(), |short| format!("-{short}, "));

@@ -96,7 +96,7 @@ impl ReproduceArguments {
     }
 }
 
-/// The exit code is that of the worst verdict.
+/// The worst verdict among the runs decides the exit code.
 pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResult {
     arguments.check()?;
     let mut reports = Vec::new();

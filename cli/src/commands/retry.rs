@@ -87,12 +87,13 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         entries,
     } = run_log;
 
-    // The process of a local run ends only after its last stream, so this drops it in any case.
-    let earlier = arguments
-        .logs
-        .then_some(entries)
-        .map(last_attempts)
-        .transpose()?;
+    let earlier = if arguments.logs {
+        Some(last_attempts(entries)?)
+    } else {
+        // The process of a local run does not exit while one of its streams is open.
+        drop(entries);
+        None
+    };
 
     let locate = |file| source::locate(session, &format!("retry {run}"), Some(file));
     let mut options = RetryOptions {
@@ -188,7 +189,9 @@ fn last_attempts(
                         AttemptStatus::Succeeded | AttemptStatus::Failed
                     )
                 });
-                last.extend(finished.map(|attempt| (step.path.clone(), attempt.number)));
+                if let Some(attempt) = finished {
+                    last.insert(step.path.clone(), attempt.number);
+                }
             }
             Ok::<(), Error>(())
         })?;
@@ -218,8 +221,11 @@ fn selection(
     run: &RunId,
     graph: &Graph,
 ) -> Result<RetrySelection, Error> {
-    let steps = arguments.step.iter().map(|step| parse_step_path(step));
-    let mut steps = steps.collect::<Result<BTreeSet<_>, _>>()?;
+    let mut steps = arguments
+        .step
+        .iter()
+        .map(|step| parse_step_path(step))
+        .collect::<Result<BTreeSet<_>, _>>()?;
     if !arguments.item.is_empty() {
         let map = match (steps.pop_first(), steps.is_empty()) {
             (Some(map), true) => map,

@@ -210,7 +210,8 @@ fn load_source(
     }
     builder.load(&mut source)?;
 
-    // A step also takes its own arguments, and the outputs of other steps.
+    // With `--step`, `-p` may also set the step's arguments and the outputs of other steps, which
+    // the pipeline does not declare as parameters.
     source.rejects_undeclared &= arguments.step.is_none();
     Ok((source, recorded_step))
 }
@@ -308,8 +309,9 @@ fn source_from_run(
 
 /// The terminal of this process, to which `--debug` attaches the step.
 fn terminal() -> Result<PathBuf, Error> {
-    let name = rustix::termios::ttyname(std::io::stdin(), Vec::new());
-    let name = name.ok().and_then(|name| name.into_string().ok());
+    let name = rustix::termios::ttyname(std::io::stdin(), Vec::new())
+        .ok()
+        .and_then(|name| name.into_string().ok());
     name.map(PathBuf::from).ok_or_else(|| {
         Error::new(Code::Usage, "--debug requires a terminal")
             .with_detail("stdin is not a terminal")
@@ -346,17 +348,24 @@ fn pipeline_source(
     let file = match (single, earlier) {
         (Some(InlinePipeline { name, text }), _) => PipelineFile::inline(name, text),
         (None, Some(record)) => {
-            session.submission_builder().file_like(record, source::locate(session, "run", file)?)?
+            let file = source::locate(session, "run", file)?;
+            session.submission_builder().file_like(record, file)?
         }
-        (None, None) => source::locate(session, "run", file).map_err(|error| {
-            let Some(name) = deployed::name(arguments) else { return error };
-            error.with_help(format!(
-                "dagmar run {name} --on ADDRESS    a deployed pipeline needs a coordinator, such as \
-                 `dagmar dev`"
-            ))
-        })?,
+        (None, None) => source::locate(session, "run", file)
+            .map_err(|error| suggest_deployed(error, arguments))?,
     };
     Ok(source::build(session, file, &arguments.parameters))
+}
+
+/// Adds advice to the error for a missing file, if the argument could name a deployed pipeline.
+fn suggest_deployed(error: Error, arguments: &RunArguments) -> Error {
+    let Some(name) = deployed::name(arguments) else {
+        return error;
+    };
+    error.with_help(format!(
+        "dagmar run {name} --on ADDRESS    a deployed pipeline needs a coordinator, such as \
+         `dagmar dev`"
+    ))
 }
 
 /// Whether the pipeline comes from another program, over stdin.

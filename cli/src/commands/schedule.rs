@@ -132,11 +132,15 @@ fn run_arguments(parameters: &ParameterArguments) -> Vec<String> {
         params,
         config,
     } = parameters;
-    let named = param
-        .iter()
-        .flat_map(|text| ["--param".to_owned(), text.clone()]);
-    let files = [("--params", params), ("--config", config)].into_iter();
-    let files = files.filter_map(|(name, file)| Some((name, file.as_ref()?)));
-    let files = files.flat_map(|(name, file)| [name.to_owned(), file.display().to_string()]);
-    named.chain(files).collect()
+    let mut arguments = Vec::new();
+    for assignment in param {
+        arguments.extend(["--param".to_owned(), assignment.clone()]);
+    }
+    if let Some(file) = params {
+        arguments.extend(["--params".to_owned(), file.display().to_string()]);
+    }
+    if let Some(file) = config {
+        arguments.extend(["--config".to_owned(), file.display().to_string()]);
+    }
+    arguments
 }

@@ -27,7 +27,7 @@ use crate::render::text::escaped;
 use crate::render::{self, Screen, environment};
 use crate::session::{RunTarget, Session, print_json, print_lines};
 
-/// The process of a local run may hold its lock for a moment after it was killed.
+/// The wait before a second read: a killed process may hold the lock of its run for a moment.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const COMMAND_LINES_MAX: usize = 20;
 
@@ -100,31 +100,24 @@ fn show_trace(session: &Session, target: &RunTarget, arguments: &ShowArguments) 
 }
 
 fn command_lines(command: &str) -> Vec<String> {
-    let line = |(index, text): (usize, &str)| {
+    let mut lines = Vec::new();
+    for (index, text) in command.lines().take(COMMAND_LINES_MAX + 1).enumerate() {
         let label = if index == 0 { "command" } else { "" };
         let text = if index == COMMAND_LINES_MAX {
             "…"
         } else {
             text
         };
-        format!("  {label:<12}{}", escaped(text))
-            .trim_end()
-            .to_owned()
-    };
-    command
-        .lines()
-        .take(COMMAND_LINES_MAX + 1)
-        .enumerate()
-        .map(line)
-        .collect()
+        let line = format!("  {label:<12}{}", escaped(text));
+        lines.push(line.trim_end().to_owned());
+    }
+    lines
 }
 
 fn files_to_review(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let mut lines = Vec::new();
-    for explanation in session
-        .service
-        .explain(&target.run, target.path.as_deref())?
-    {
+    let step = target.path.as_deref();
+    for explanation in session.service.explain(&target.run, step)? {
         let files = render::catalog::shown_files(&target.run, &explanation);
         if !files.is_empty() {
             let step = escaped(&format_step_path(&explanation.path));
@@ -308,7 +301,7 @@ fn metric_lines(session: &Session, target: &RunTarget, mut metrics: Metrics) -> 
             path: format_step_path(target.path.as_deref().unwrap_or_default()),
             ..Default::default()
         };
-        // The run can be shown without them.
+        // Ignore errors: the run can be shown without these metrics.
         let response = session.service.metrics(&request).and_then(collect_metrics);
         metrics.add_from_logs(&response.unwrap_or_default().attempts);
     }

@@ -59,10 +59,9 @@ pub fn execute(session: &Session, arguments: &TopArguments) -> CommandResult {
         let height = render::Screen::stdout(session.color).height;
         let mut out = stdout();
         out.write_all(terminal::trusted(CLEAR_SCREEN).as_bytes())?;
-        lines
-            .iter()
-            .take(height.saturating_sub(1))
-            .try_for_each(|line| writeln!(out, "{line}"))?;
+        for line in lines.iter().take(height.saturating_sub(1)) {
+            writeln!(out, "{line}")?;
+        }
         out.flush()?;
         if wait_for_quit(&interrupts, terminal.is_some()) {
             return Ok(Exit::Success);
@@ -76,7 +75,7 @@ fn wait_for_quit(interrupts: &Receiver<()>, has_keyboard: bool) -> bool {
     while started_at.elapsed() < REFRESH_INTERVAL {
         let is_interrupted =
             interrupts.recv_timeout(KEY_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout);
-        if is_interrupted || has_keyboard && is_quit_pressed() {
+        if is_interrupted || (has_keyboard && is_quit_pressed()) {
             return true;
         }
     }
@@ -102,7 +101,8 @@ fn live_runs(session: &Session) -> Result<Vec<RunSummary>, Error> {
         statuses: vec![RunStatus::Running],
         ..ListRunsQuery::default()
     };
-    Ok(dagmar_api::list_runs(&*session.service, query, LIVE_MAX)?.0)
+    let (runs, _) = dagmar_api::list_runs(&*session.service, query, LIVE_MAX)?;
+    Ok(runs)
 }
 
 fn lines(session: &Session) -> Result<Vec<String>, Error> {
@@ -120,8 +120,8 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
     );
     let running = runs
         .iter()
-        .filter(|run| run.ended_at.is_none() && run.state() != RunState::Interrupted);
-    let running = running.count() as u64;
+        .filter(|run| run.ended_at.is_none() && run.state() != RunState::Interrupted)
+        .count() as u64;
     let mut lines = vec![
         format!("{} in progress", format_count(running, "run")),
         String::new(),

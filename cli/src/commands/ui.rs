@@ -61,12 +61,13 @@ fn open_browser(link: &str, port: u16) -> Option<Redirect> {
         .any(|variable| std::env::var_os(variable).is_some());
     let program = if cfg!(target_os = "macos") {
         "open"
+    } else if has_display {
+        "xdg-open"
     } else {
-        has_display.then_some("xdg-open")?
+        return None;
     };
 
-    let redirect = Redirect::write(link, port);
-    let redirect = redirect
+    let redirect = Redirect::write(link, port)
         .inspect_err(|error| tracing::warn!("{error}"))
         .ok()?;
     let mut command = Command::new(program);
@@ -75,7 +76,8 @@ fn open_browser(link: &str, port: u16) -> Option<Redirect> {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    command.spawn().ok().map(|_| redirect)
+    command.spawn().ok()?;
+    Some(redirect)
 }
 
 /// A private file that redirects a browser to the link, and is removed on drop. The link contains

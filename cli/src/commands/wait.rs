@@ -47,12 +47,12 @@ pub fn execute(session: &Session, arguments: &WaitArguments) -> CommandResult {
     let runs = arguments
         .runs
         .iter()
-        .map(|run| session.resolve_run("wait", run));
-    let runs = runs.collect::<Result<Vec<_>, _>>()?;
-    let exits = runs
-        .iter()
-        .map(|run| follow::wait(session, run, follow_options, deadline));
-    let exits = exits.collect::<Result<Vec<_>, _>>()?;
+        .map(|run| session.resolve_run("wait", run))
+        .collect::<Result<Vec<_>, _>>()?;
+    let mut exits = Vec::new();
+    for run in &runs {
+        exits.push(follow::wait(session, run, follow_options, deadline)?);
+    }
     let worst = [Exit::Failed, Exit::Cancelled]
         .into_iter()
         .find(|exit| exits.contains(exit));

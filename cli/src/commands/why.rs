@@ -6,9 +6,10 @@ use clap::Args;
 use dagmar_api::explanations::describe_shown_file;
 use dagmar_api::no_such_step;
 use dagmar_common::cache_status::CacheStatus;
-use dagmar_common::graph::NodeKind;
+use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::record::json::StepIndex;
-use dagmar_common::record::{ApprovalPrompt, RunState};
+use dagmar_common::record::watch::Explanation;
+use dagmar_common::record::{ApprovalPrompt, NodeStatus, RunState};
 use dagmar_common::step_path::format_step_path;
 use dagmar_runs::steps::find_step;
 
@@ -50,20 +51,10 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     let state = session.service.summary(&target.run)?.state();
     let mut out = stdout();
     if arguments.output == OutputFormat::Json {
-        let reasons = reasons.iter().map(|reason| {
-            let path = format_step_path(&reason.path);
-            let message = &reason.message;
-            let mut json =
-                serde_json::json!({ "path": path, "sentence": message, "details": reason.details });
-            if let Some(prompt) = &reason.approval {
-                json["approval"] = prompt_json(prompt);
-            }
-            json
-        });
         let json = serde_json::json!({
             "run_id": target.run.as_str(),
             "is_interrupted": state == RunState::Interrupted,
-            "reasons": reasons.collect::<Vec<_>>(),
+            "reasons": reasons.iter().map(reason_json).collect::<Vec<_>>(),
         });
         writeln!(out, "{json:#}")?;
     } else {
@@ -77,11 +68,8 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
                 "{subject}  {}",
                 session.suggesting(&escaped(&reason.message))
             )?;
-            for detail in reason
-                .details
-                .iter()
-                .chain(&shown_files(&target.run, reason))
-            {
+            let files = shown_files(&target.run, reason);
+            for detail in reason.details.iter().chain(&files) {
                 writeln!(out, "  {}", session.suggesting(&escaped(detail)))?;
             }
         }
@@ -95,6 +83,18 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     }
     out.flush()?;
     Ok(Exit::Success)
+}
+
+fn reason_json(reason: &Explanation) -> serde_json::Value {
+    let mut json = serde_json::json!({
+        "path": format_step_path(&reason.path),
+        "sentence": reason.message,
+        "details": reason.details,
+    });
+    if let Some(prompt) = &reason.approval {
+        json["approval"] = prompt_json(prompt);
+    }
+    json
 }
 
 fn prompt_json(prompt: &ApprovalPrompt) -> serde_json::Value {
@@ -116,20 +116,12 @@ fn explain_cache(session: &Session, target: &RunTarget, output: OutputFormat) ->
     let graph = run_log.decode_graph()?;
     let step = find_step(run_log, path)?;
     let status = CacheStatus::find(&step.outputs);
-    let without_status = || {
-        let task = match StepIndex::of(&graph).kind(path) {
-            Some(NodeKind::Task(task)) => graph.task(task),
-            _ => return "not cached: only tasks are cached; name a step inside this one",
-        };
-        match task.cache {
-            Some(_) => CacheStatus::explain_absence(step.status),
-            None => "not cached: the step does not set `cache: true`",
-        }
-    };
-
     let (summary, details) = match &status {
         Some(status) => status.explain(),
-        None => (without_status().to_owned(), Vec::new()),
+        None => (
+            explain_no_lookup(&graph, path, step.status).to_owned(),
+            Vec::new(),
+        ),
     };
     if output == OutputFormat::Json {
         print_json(&serde_json::json!({
@@ -146,4 +138,15 @@ fn explain_cache(session: &Session, target: &RunTarget, output: OutputFormat) ->
         print_lines(std::iter::once(summary).chain(details))?;
     }
     Ok(Exit::Success)
+}
+
+/// Why the step at `path` has recorded neither a cache hit nor a miss.
+fn explain_no_lookup(graph: &Graph, path: &str, status: NodeStatus) -> &'static str {
+    let Some(NodeKind::Task(task)) = StepIndex::of(graph).kind(path) else {
+        return "not cached: only tasks are cached; name a step inside this one";
+    };
+    match graph.task(task).cache {
+        Some(_) => CacheStatus::explain_absence(status),
+        None => "not cached: the step does not set `cache: true`",
+    }
 }

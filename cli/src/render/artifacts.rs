@@ -25,12 +25,12 @@ pub struct Files {
 
 impl Files {
     pub fn push(&mut self, node: &NodeRecord, path: &str) {
-        // A composite repeats the artifacts of its frames.
+        // Skip composites, which have no attempts: they only repeat the artifacts of their frames.
         let Some(attempt) = node.attempts.last() else {
             return;
         };
 
-        // The step may have selected only some files of a directory.
+        // An input reads "from DIR", because the step may have selected only some of its files.
         let inputs = list_files(&attempt.parameters, "from ");
         let put = list_files(&node.outputs, "");
         let unstored = unstored_files::unstored_files(node);
@@ -69,20 +69,20 @@ impl Files {
 /// The artifacts among these entries: `a.csv (1.2 kB), images/ (20 files, 3.0 MB) and 4 more`.
 /// `tree_prefix` precedes each directory.
 fn list_files(entries: &[(Arc<str>, Value)], tree_prefix: &str) -> String {
-    let files = entries
+    let files: Vec<Artifact> = entries
         .iter()
-        .filter_map(|(name, value)| Artifact::from_output(name, value));
-    let files: Vec<Artifact> = files.collect();
-    let describe = |artifact: &Artifact| {
+        .filter_map(|(name, value)| Artifact::from_output(name, value))
+        .collect();
+    let mut names = Vec::new();
+    for artifact in files.iter().take(LISTED_MAX) {
         let prefix = if matches!(artifact, Artifact::Tree(_)) {
             tree_prefix
         } else {
             ""
         };
-        format!("{prefix}{}", escaped(&display::format_artifact(artifact)))
-    };
-
-    let names: Vec<String> = files.iter().take(LISTED_MAX).map(describe).collect();
+        let name = escaped(&display::format_artifact(artifact));
+        names.push(format!("{prefix}{name}"));
+    }
     match files.len() - names.len() {
         0 => names.join(", "),
         more => format!("{} and {more} more", names.join(", ")),

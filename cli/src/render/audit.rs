@@ -9,6 +9,7 @@ use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
+use super::fields::non_empty;
 use super::screen::Screen;
 use super::table::{Cell, Table};
 use super::text::escaped;
@@ -50,14 +51,19 @@ pub fn json(record: &v1::AuditRecord) -> Json {
 }
 
 fn details(record: &v1::AuditRecord) -> String {
-    let mut parts = Vec::from_iter((record.count > 1).then(|| format!("{} calls", record.count)));
-    let namespace =
-        non_empty(&record.namespace).filter(|namespace| *namespace != Namespace::DEFAULT.as_str());
-    parts.extend(namespace.map(|namespace| format!("namespace={namespace}")));
+    let mut parts = Vec::new();
+    if record.count > 1 {
+        parts.push(format!("{} calls", record.count));
+    }
+    if !record.namespace.is_empty() && record.namespace != Namespace::DEFAULT.as_str() {
+        parts.push(format!("namespace={}", record.namespace));
+    }
     for (name, value) in BTreeMap::from_iter(&record.details) {
         parts.push(format!("{name}={}", shell_quote(value)));
     }
-    parts.extend(non_empty(&record.reason).map(|reason| format!("({reason})")));
+    if !record.reason.is_empty() {
+        parts.push(format!("({})", record.reason));
+    }
     parts.join(" ")
 }
 
@@ -72,8 +78,4 @@ fn outcome(record: &v1::AuditRecord) -> &'static str {
         v1::AuditOutcome::Failed => "failed",
         v1::AuditOutcome::Unspecified => "unknown",
     }
-}
-
-fn non_empty(text: &str) -> Option<&str> {
-    (!text.is_empty()).then_some(text)
 }

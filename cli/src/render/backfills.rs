@@ -5,7 +5,7 @@ use dagmar_proto::v1::{self, BackfillFilter};
 use serde_json::{Value as Json, json};
 
 use super::Screen;
-use super::fields::{enum_word, time_json};
+use super::fields::{enum_word, nonzero_counts, time_json};
 use super::table::{Cell, Table};
 use super::text::escaped;
 
@@ -78,17 +78,11 @@ fn progress(backfill: &v1::Backfill) -> String {
         "{succeeded} of {} done",
         total.saturating_sub(skipped)
     )];
-    let others = [
+    parts.extend(nonzero_counts([
         (running, "running"),
         (failed, "failed"),
         (skipped, "skipped"),
-    ]
-    .into_iter();
-    parts.extend(
-        others
-            .filter(|(count, _)| *count > 0)
-            .map(|(n, word)| format!("{n} {word}")),
-    );
+    ]));
     parts.join(", ")
 }
 

@@ -21,7 +21,7 @@ pub struct CacheReport {
     total: Lookups,
     /// The steps inside maps and loops, by names such as `each[*].fit`.
     repeated: Vec<(String, Lookups)>,
-    /// One for each step, whichever of its items it concerns.
+    /// At most one entry for each step, even if several of its items were not stored.
     not_stored: Vec<NotStored>,
     has_omitted: bool,
 }
@@ -126,13 +126,13 @@ impl CacheReport {
             lines.push(format!("         {}: {lookups}", escaped(name)));
         }
 
-        for NotStored {
-            name,
-            path,
-            reason,
-            trace,
-        } in &self.not_stored
-        {
+        for step in &self.not_stored {
+            let NotStored {
+                name,
+                path,
+                reason,
+                trace,
+            } = step;
             lines.push(format!("{name} was not cached: {}", escaped(reason)));
             let trace = trace.and_then(&load);
             if trace.is_some_and(|trace| trace.doubts.is_empty() && !trace.connections.is_empty()) {
@@ -147,21 +147,20 @@ impl CacheReport {
             }
         }
 
-        lines.extend(
-            self.has_omitted
-                .then(|| format!("more steps were not cached: dagmar show {run}")),
-        );
+        if self.has_omitted {
+            lines.push(format!("more steps were not cached: dagmar show {run}"));
+        }
         lines
     }
 }
 
 impl Lookups {
     fn add(&mut self, status: &CacheStatus, count: u64) {
-        *(if status.is_hit() {
-            &mut self.hits
+        if status.is_hit() {
+            self.hits += count;
         } else {
-            &mut self.misses
-        }) += count;
+            self.misses += count;
+        }
     }
 }
 

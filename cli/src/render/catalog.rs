@@ -19,7 +19,8 @@ pub fn shown_files(run: &RunId, explanation: &Explanation) -> Vec<String> {
         return Vec::new();
     };
     let step = format_step_reference(run, &explanation.path);
-    let commands = prompt.files.iter().map(|file| {
+    let mut lines = Vec::new();
+    for file in &prompt.files {
         let path = display_path(&file.path);
         // The name must not look like an option.
         let path = if path.starts_with('-') {
@@ -27,20 +28,19 @@ pub fn shown_files(run: &RunId, explanation: &Explanation) -> Vec<String> {
         } else {
             path
         };
-        format!(
+        lines.push(format!(
             "dagmar catalog get {} {}",
             shell_quote(&step),
             shell_quote(&path)
-        )
-    });
-    let missing = prompt
-        .missing
-        .iter()
-        .map(|entry| format!("no artifact matches `{entry}`"));
-    let truncated = prompt
-        .is_truncated
-        .then(|| "`show` may match more files".to_owned());
-    commands.chain(missing).chain(truncated).collect()
+        ));
+    }
+    for entry in &prompt.missing {
+        lines.push(format!("no artifact matches `{entry}`"));
+    }
+    if prompt.is_truncated {
+        lines.push("`show` may match more files".to_owned());
+    }
+    lines
 }
 
 pub fn header(with_hashes: bool) -> String {

@@ -3,6 +3,7 @@
 use dagmar_proto::v1::{Cause, CauseKind, DiffRunsResponse, Difference, Relevance};
 use serde_json::{Value as Json, json};
 
+use super::fields::non_empty;
 use super::text::{escaped, truncate};
 
 const VALUE_WIDTH_MAX: usize = 60;
@@ -104,14 +105,13 @@ fn add_causes(
 fn cause_line(cause: &Cause) -> String {
     let difference = cause.difference.clone().unwrap_or_default();
     let subject = escaped(&difference.subject);
+    if matches!(
+        cause.kind(),
+        CauseKind::Network | CauseKind::NotComparable | CauseKind::NotDeterministic
+    ) {
+        return format!("  {subject}");
+    }
     let change = match (&difference.left, &difference.right) {
-        _ if matches!(
-            cause.kind(),
-            CauseKind::Network | CauseKind::NotComparable | CauseKind::NotDeterministic
-        ) =>
-        {
-            return format!("  {subject}");
-        }
         (None, None) => "changed",
         _ if cause.text_diff.is_empty() => return line(&difference),
         (None, _) => "added",
@@ -122,38 +122,34 @@ fn cause_line(cause: &Cause) -> String {
 }
 
 pub fn to_json(diff: &DiffRunsResponse) -> Json {
-    let difference = |difference: &Difference| json!({ "subject": difference.subject, "left": difference.left, "right": difference.right });
-    let cause = |cause: &Cause| {
-        let label = |name: &str, prefix| json!(name.trim_start_matches(prefix).to_lowercase());
-        let text = |text: &str| {
-            if text.is_empty() {
-                Json::Null
-            } else {
-                json!(text)
-            }
-        };
-
-        let mut json = difference(&cause.difference.clone().unwrap_or_default());
-        json["kind"] = label(cause.kind().as_str_name(), "CAUSE_KIND_");
-        json["relevance"] = label(cause.relevance().as_str_name(), "RELEVANCE_");
-        json["name"] = json!(cause.name);
-        json["step"] = text(&cause.step);
-        json["text_diff"] = text(&cause.text_diff);
-        json
-    };
-
     let steps = diff.steps.iter().map(|step| {
-        let differences = Json::from_iter(step.differences.iter().map(difference));
+        let differences = Json::from_iter(step.differences.iter().map(difference_json));
         json!({ "path": step.path, "differences": differences })
     });
     json!({
-        "causes": Json::from_iter(diff.causes.iter().map(cause)),
+        "causes": Json::from_iter(diff.causes.iter().map(cause_json)),
         "steps": Json::from_iter(steps),
         "omitted_steps": diff.omitted_step_count,
         "omitted_causes": diff.omitted_cause_count,
         "untraced_steps": diff.untraced_steps,
         "uncompared_steps": diff.uncompared_step_count,
     })
+}
+
+fn difference_json(difference: &Difference) -> Json {
+    json!({ "subject": difference.subject, "left": difference.left, "right": difference.right })
+}
+
+fn cause_json(cause: &Cause) -> Json {
+    let kind = cause.kind().as_str_name();
+    let relevance = cause.relevance().as_str_name();
+    let mut json = difference_json(&cause.difference.clone().unwrap_or_default());
+    json["kind"] = json!(kind.trim_start_matches("CAUSE_KIND_").to_lowercase());
+    json["relevance"] = json!(relevance.trim_start_matches("RELEVANCE_").to_lowercase());
+    json["name"] = json!(cause.name);
+    json["step"] = json!(non_empty(&cause.step));
+    json["text_diff"] = json!(non_empty(&cause.text_diff));
+    json
 }
 
 /// `  parameter region  "eu" → "us"`

@@ -14,18 +14,12 @@ pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {
         lines.push(format!("  --> {}", escaped(&error.location)));
     }
 
-    lines.extend(
-        error
-            .details
-            .iter()
-            .map(|detail| format!("  {}", escaped(detail))),
-    );
-    lines.extend(
-        error
-            .help
-            .iter()
-            .map(|help| format!("  try: {}", escaped(help))),
-    );
+    for detail in &error.details {
+        lines.push(format!("  {}", escaped(detail)));
+    }
+    for help in &error.help {
+        lines.push(format!("  try: {}", escaped(help)));
+    }
     lines
 }
 
@@ -54,19 +48,21 @@ pub fn json_of_program_error(error: &Error) -> serde_json::Value {
 }
 
 pub fn json_of_diagnostics(diagnostics: &Diagnostics) -> Vec<serde_json::Value> {
-    let to_json = |diagnostic: &Diagnostic| {
-        let location = diagnostic.location.as_ref();
-        let location = location
-            .map(|location| format!("{}:{}:{}", location.file, location.line, location.column));
-        serde_json::json!({
-            "code": diagnostic.code.to_string(),
-            "severity": if diagnostic.severity == Severity::Error { "error" } else { "warning" },
-            "message": diagnostic.message,
-            "location": location.unwrap_or_default(),
-            "help": diagnostic.help.as_deref().unwrap_or_default(),
-        })
-    };
-    diagnostics.iter().map(to_json).collect()
+    diagnostics.iter().map(diagnostic_json).collect()
+}
+
+fn diagnostic_json(diagnostic: &Diagnostic) -> serde_json::Value {
+    let location = diagnostic
+        .location
+        .as_ref()
+        .map(|location| format!("{}:{}:{}", location.file, location.line, location.column));
+    serde_json::json!({
+        "code": diagnostic.code.to_string(),
+        "severity": if diagnostic.severity == Severity::Error { "error" } else { "warning" },
+        "message": diagnostic.message,
+        "location": location.unwrap_or_default(),
+        "help": diagnostic.help.as_deref().unwrap_or_default(),
+    })
 }
 
 #[cfg(test)]

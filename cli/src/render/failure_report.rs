@@ -4,7 +4,9 @@ use std::collections::HashSet;
 
 use dagmar_common::error::shell_quote;
 use dagmar_common::record::failures::{FailedStep, FailureFinder};
-use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display};
+use dagmar_common::record::{
+    AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display,
+};
 use dagmar_common::step_path::format_step_path;
 
 use super::Screen;
@@ -66,8 +68,7 @@ impl Failures {
 
     fn add(&mut self, failure: FailedStep) {
         self.count += failure.count;
-        let free = Some(self.shown.len()).filter(|count| *count < STEPS_MAX);
-        let Some(slot) = free.or_else(|| self.slot_for(&failure.node.path)) else {
+        let Some(slot) = self.slot_for(&failure.node.path) else {
             return;
         };
 
@@ -88,9 +89,12 @@ impl Failures {
         }
     }
 
-    /// The slot of a repeated step (another item of the same map) that a step not yet shown can
-    /// take.
+    /// The index in `shown` for a new failure. Once the list is full, a step that is not listed yet
+    /// replaces a repeated step (another item of the same map).
     fn slot_for(&self, path: &str) -> Option<usize> {
+        if self.shown.len() < STEPS_MAX {
+            return Some(self.shown.len());
+        }
         let step = step_of(path);
         let shown: Vec<String> = self
             .shown
@@ -132,7 +136,7 @@ impl Failures {
             self.add(failure);
         }
 
-        // What has failed the run comes first.
+        // Tolerated failures go last, since they are not why the run has failed.
         self.shown.sort_by_key(|failure| failure.is_allowed);
         let Some(first) = self.shown.first() else {
             return Vec::new();
@@ -156,11 +160,9 @@ impl Failures {
             ));
         }
 
-        lines.extend(
-            self.first_tolerant
-                .iter()
-                .map(|map| headline(map, screen.width)),
-        );
+        if let Some(map) = &self.first_tolerant {
+            lines.push(headline(map, screen.width));
+        }
         lines.push(String::new());
         if first
             .node
@@ -210,41 +212,35 @@ fn step_of(path: &str) -> String {
 /// `square[1].work (b.csv) exit 1 attempt 2, after 0.2s on here`. A long name is truncated in the
 /// middle, so that the item and the reason stay visible.
 fn headline(NamedStep { name, node, .. }: &NamedStep, width: usize) -> String {
-    let line = |reason_text: &str, details: &str| {
-        let available = width
-            .saturating_sub(text::width(reason_text) + 5)
-            .max(NAME_WIDTH_MIN);
-        truncate(
-            &format!(
-                "  {}  {reason_text}{details}",
-                truncate_middle(name, available)
-            ),
-            width,
-        )
-    };
+    let reason = escaped(&display::failure_reason(node));
+    let name_width = width
+        .saturating_sub(text::width(&reason) + 5)
+        .max(NAME_WIDTH_MIN);
+    let mut line = format!("  {}  {reason}", truncate_middle(name, name_width));
+    if let Some(last) = node.attempts.last() {
+        line += &format!("  {}", attempt_details(last));
+    }
+    truncate(&line, width)
+}
 
-    let reason_text = escaped(&display::failure_reason(node));
-    let Some(last) = node.attempts.last() else {
-        return line(&reason_text, "");
-    };
+/// `attempt 2, after 0.2s on here`
+fn attempt_details(last: &AttemptRecord) -> String {
     let mut details = Vec::new();
     if last.number > 1 {
         details.push(format!("attempt {}", last.number));
     }
 
-    let after = display::format_attempt_duration(last.status, last.duration)
-        .map(|duration| format!("after {duration}"));
-    let worker = escaped(&last.worker);
-    let on = if worker.is_empty() {
-        None
-    } else {
-        Some(format!("on {worker}"))
-    };
-
-    let ending: Vec<String> = after.into_iter().chain(on).collect();
-    details.push(ending.join(" "));
-    details.retain(|detail| !detail.is_empty());
-    line(&reason_text, &format!("  {}", details.join(", ")))
+    let mut ending = Vec::new();
+    if let Some(duration) = display::format_attempt_duration(last.status, last.duration) {
+        ending.push(format!("after {duration}"));
+    }
+    if !last.worker.is_empty() {
+        ending.push(format!("on {}", escaped(&last.worker)));
+    }
+    if !ending.is_empty() {
+        details.push(ending.join(" "));
+    }
+    details.join(", ")
 }
 
 fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<WrappedLine> {

@@ -90,20 +90,13 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
 /// Adds the explanation of the run's state.
 pub fn reasons(out: &mut impl Write, reasons: &[Explanation]) -> io::Result<()> {
     out.write_all(b"<h2>Explanation</h2>\n<ul>\n")?;
-    for Explanation {
-        path,
-        message,
-        details,
-        ..
-    } in reasons
-    {
-        let prefix = if path.is_empty() {
-            String::new()
-        } else {
-            format!("{}: ", format_step_path(path))
+    for reason in reasons {
+        let headline = match &*reason.path {
+            "" => reason.message.clone(),
+            path => format!("{}: {}", format_step_path(path), reason.message),
         };
-        let lines = std::iter::once(format!("{prefix}{message}")).chain(details.iter().cloned());
-        let lines: Vec<String> = lines.map(|line| escape_xml(&line)).collect();
+        let mut lines = vec![escape_xml(&headline)];
+        lines.extend(reason.details.iter().map(|line| escape_xml(line)));
         writeln!(out, "<li>{}</li>", lines.join("<br>"))?;
     }
     out.write_all(b"</ul>\n")
@@ -123,18 +116,25 @@ pub fn without_colors(bytes: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(bytes.len());
     let mut rest = bytes;
     while let [first, others @ ..] = rest {
-        let after_sequence = rest.strip_prefix(b"\x1b[").and_then(|sequence| {
-            let last = sequence
-                .iter()
-                .position(|byte| !(b' '..=b'?').contains(byte))?;
-            sequence[last]
-                .is_ascii_alphabetic()
-                .then(|| &sequence[last + 1..])
-        });
-        plain.extend(after_sequence.is_none().then_some(*first));
-        rest = after_sequence.unwrap_or(others);
+        if let Some(after) = strip_escape_sequence(rest) {
+            rest = after;
+        } else {
+            plain.push(*first);
+            rest = others;
+        }
     }
     plain
+}
+
+/// The bytes after a leading ANSI escape sequence; None if there is no such sequence.
+fn strip_escape_sequence(bytes: &[u8]) -> Option<&[u8]> {
+    let sequence = bytes.strip_prefix(b"\x1b[")?;
+    let last = sequence
+        .iter()
+        .position(|byte| !(b' '..=b'?').contains(byte))?;
+    sequence[last]
+        .is_ascii_alphabetic()
+        .then(|| &sequence[last + 1..])
 }
 
 /// Escapes what is written as HTML text.

@@ -5,6 +5,7 @@ use dagmar_proto::v1::{self, ArtifactKind, LineageItemKind};
 use serde_json::{Value as Json, json};
 
 use super::catalog::artifact_json;
+use super::fields::non_empty;
 use super::text::{escaped, truncate};
 
 const VALUE_WIDTH_MAX: usize = 60;
@@ -131,14 +132,18 @@ fn noun(kind: LineageItemKind) -> &'static str {
 }
 
 fn code(step: &v1::LineageStep) -> Option<String> {
-    let snapshot = (!step.snapshot.is_empty()).then(|| format!("snapshot {:.8}", step.snapshot));
     let changes = if step.uncommitted_changes {
         " with uncommitted changes"
     } else {
         ""
     };
-    let commit = (!step.commit.is_empty()).then(|| format!("commit {:.8}{changes}", step.commit));
-    let parts = Vec::from_iter(snapshot.into_iter().chain(commit));
+    let mut parts = Vec::new();
+    if !step.snapshot.is_empty() {
+        parts.push(format!("snapshot {:.8}", step.snapshot));
+    }
+    if !step.commit.is_empty() {
+        parts.push(format!("commit {:.8}{changes}", step.commit));
+    }
     (!parts.is_empty() && !step.step.is_empty()).then(|| format!("  code   {}", parts.join(", ")))
 }
 
@@ -150,50 +155,45 @@ fn list(names: &[String]) -> String {
     }
 }
 
+fn item_json(item: &v1::LineageItem) -> Json {
+    let kind = item
+        .kind()
+        .as_str_name()
+        .trim_start_matches("LINEAGE_ITEM_KIND_");
+    json!({
+        "kind": kind.to_lowercase(),
+        "name": item.name,
+        "sha256": item.artifact.as_ref().map(|artifact| non_empty(&artifact.sha256)),
+        "value": non_empty(&item.value),
+        "producers": item.producers,
+    })
+}
+
+fn step_json(step: &v1::LineageStep) -> Json {
+    json!({
+        "run_id": step.run_id,
+        "step": non_empty(&step.step),
+        "traced": step.traced,
+        "cached_from": non_empty(&step.cached_from),
+        "snapshot": non_empty(&step.snapshot),
+        "commit": non_empty(&step.commit),
+        "uncommitted_changes": step.uncommitted_changes,
+        "inputs": Json::from_iter(step.inputs.iter().map(item_json)),
+        "outputs": Json::from_iter(step.outputs.iter().map(item_json)),
+        "omitted_items": step.omitted_item_count,
+    })
+}
+
+fn version_json(version: &v1::FileVersion) -> Json {
+    json!({ "run_id": version.run_id, "step": version.step, "sha256": version.sha256 })
+}
+
 pub fn to_json(lineage: &v1::GetLineageResponse) -> Json {
-    let text = |text: &str| {
-        if text.is_empty() {
-            Json::Null
-        } else {
-            json!(text)
-        }
-    };
-
-    let item = |item: &v1::LineageItem| {
-        let kind = item
-            .kind()
-            .as_str_name()
-            .trim_start_matches("LINEAGE_ITEM_KIND_");
-        json!({
-            "kind": kind.to_lowercase(),
-            "name": item.name,
-            "sha256": item.artifact.as_ref().map(|artifact| text(&artifact.sha256)),
-            "value": text(&item.value),
-            "producers": item.producers,
-        })
-    };
-
-    let step = |step: &v1::LineageStep| {
-        json!({
-            "run_id": step.run_id,
-            "step": text(&step.step),
-            "traced": step.traced,
-            "cached_from": text(&step.cached_from),
-            "snapshot": text(&step.snapshot),
-            "commit": text(&step.commit),
-            "uncommitted_changes": step.uncommitted_changes,
-            "inputs": Json::from_iter(step.inputs.iter().map(item)),
-            "outputs": Json::from_iter(step.outputs.iter().map(item)),
-            "omitted_items": step.omitted_item_count,
-        })
-    };
-
-    let version = |version: &v1::FileVersion| json!({ "run_id": version.run_id, "step": version.step, "sha256": version.sha256 });
     json!({
         "artifact": lineage.artifact.as_ref().map(artifact_json),
-        "steps": Json::from_iter(lineage.steps.iter().map(step)),
+        "steps": Json::from_iter(lineage.steps.iter().map(step_json)),
         "other_producers": lineage.other_producers,
-        "other_versions": Json::from_iter(lineage.other_versions.iter().map(version)),
+        "other_versions": Json::from_iter(lineage.other_versions.iter().map(version_json)),
         "untraced_runs": lineage.untraced_runs,
         "truncated": lineage.truncated || !lineage.next_page_token.is_empty(),
     })

@@ -7,7 +7,7 @@ use super::{Screen, progress};
 
 /// Requests redrawing from a program whose output is shown by something other than a terminal.
 const VARIABLE: &str = "DAGMAR_REDRAW";
-/// How many lines share the one that `\r` can redraw.
+/// `\r` can redraw only one line, so up to this many live lines are joined into one.
 const JOINED_LINES_MAX: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,8 +32,9 @@ impl RedrawMode {
 
 /// The first lines that fit into a third of a screen, without wrapping.
 pub fn fitted(lines: impl IntoIterator<Item = String>, screen: &Screen) -> Vec<String> {
-    let lines = lines.into_iter().take(screen.height.div_ceil(3));
     lines
+        .into_iter()
+        .take(screen.height.div_ceil(3))
         .map(|line| truncate(&line, screen.width - 1))
         .collect()
 }
@@ -43,7 +44,8 @@ pub struct LiveWriter<W> {
     out: W,
     mode: RedrawMode,
     drawn: Vec<String>,
-    /// Erasing would also remove the start of an unfinished line.
+    /// Whether the output ends in an unfinished line. Nothing is drawn then, because erasing the
+    /// live lines would also remove the unfinished one.
     is_within_line: bool,
 }
 
@@ -63,9 +65,9 @@ impl<W: Write> LiveWriter<W> {
         match self.mode {
             RedrawMode::Terminal(screen) if !self.is_within_line => {
                 self.drawn = fitted(lines, &screen);
-                self.drawn
-                    .iter()
-                    .try_for_each(|line| writeln!(self.out, "{line}"))?;
+                for line in &self.drawn {
+                    writeln!(self.out, "{line}")?;
+                }
             }
             RedrawMode::CarriageReturn if !self.is_within_line && !lines.is_empty() => {
                 let line = lines[..lines.len().min(JOINED_LINES_MAX)].join("  ");

@@ -28,15 +28,14 @@ impl Items {
 
     /// Formats the path of the current node.
     pub fn name(&self, path: &str) -> String {
-        let enclosing = self
-            .frames
-            .iter()
-            .filter(|(frame, _)| is_below(path, frame));
-        let texts = enclosing.filter(|(frame, label)| {
+        let mut texts = Vec::new();
+        for (frame, label) in &self.frames {
             // A label that equals the item's index adds nothing.
-            !label.is_empty() && frame.rsplit('.').next() != Some(label)
-        });
-        let texts: Vec<String> = texts.map(|(_, label)| item_text(label)).collect();
+            if is_below(path, frame) && !label.is_empty() && frame.rsplit('.').next() != Some(label)
+            {
+                texts.push(item_text(label));
+            }
+        }
         let name = escaped(&format_step_path(path));
         if texts.is_empty() {
             name

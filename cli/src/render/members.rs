@@ -37,20 +37,20 @@ pub fn table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String> {
 
 /// Mentions no namespace for a single role in its default scope.
 pub fn roles(grants: &[v1::RoleGrant]) -> String {
-    let describe = |grant: &v1::RoleGrant| {
-        let scope = NamespaceSet::named_or_all(grant.namespace.parse().ok());
-        let is_default = role_from_wire(grant.role).is_ok_and(|role| role.default_scope() == scope);
-        match scope {
-            _ if is_default && grants.len() == 1 => role_name(grant).to_owned(),
-            NamespaceSet::All => format!("{} in all namespaces", role_name(grant)),
-            NamespaceSet::Only(_) => format!("{} in {}", role_name(grant), grant.namespace),
-        }
-    };
-
     if grants.is_empty() {
         return "no role".to_owned();
     }
-    Vec::from_iter(grants.iter().map(describe)).join(", ")
+    let mut parts = Vec::new();
+    for grant in grants {
+        let scope = NamespaceSet::named_or_all(grant.namespace.parse().ok());
+        let is_default = role_from_wire(grant.role).is_ok_and(|role| role.default_scope() == scope);
+        parts.push(match scope {
+            _ if is_default && grants.len() == 1 => role_name(grant).to_owned(),
+            NamespaceSet::All => format!("{} in all namespaces", role_name(grant)),
+            NamespaceSet::Only(_) => format!("{} in {}", role_name(grant), grant.namespace),
+        });
+    }
+    parts.join(", ")
 }
 
 fn role_name(grant: &v1::RoleGrant) -> &'static str {

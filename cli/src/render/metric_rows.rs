@@ -89,6 +89,20 @@ impl MetricRow {
         self.pattern.split('.').any(|part| part == "*")
     }
 
+    /// Whether one row can show both steps without hiding a value or a status.
+    fn can_absorb(&self, row: &MetricRow) -> bool {
+        !self.is_item()
+            && self.status == row.status
+            && row
+                .arguments
+                .iter()
+                .all(|(name, json)| self.arguments.get(name).is_none_or(|own| own == json))
+            && row
+                .metrics
+                .keys()
+                .all(|name| !self.metrics.contains_key(name))
+    }
+
     fn step_label(&self, layout: Layout) -> String {
         if layout.has_attempts && self.attempt > 0 {
             return format!("{}:{}", self.step, self.attempt);
@@ -113,22 +127,15 @@ impl MetricRow {
 pub fn merge_steps(rows: Vec<MetricRow>) -> Vec<MetricRow> {
     let mut merged: Vec<MetricRow> = Vec::new();
     for mut row in rows {
-        let fits = |other: &&mut MetricRow| {
-            let agrees = |(name, json)| other.arguments.get(name).is_none_or(|own| own == json);
-            !other.is_item()
-                && other.status == row.status
-                && row.arguments.iter().all(agrees)
-                && row
-                    .metrics
-                    .keys()
-                    .all(|name| !other.metrics.contains_key(name))
-        };
-
+        if row.is_item() {
+            merged.push(row);
+            continue;
+        }
         let same_run = merged
             .iter_mut()
             .rev()
-            .take_while(|other| !row.is_item() && other.run == row.run);
-        match same_run.filter(fits).last() {
+            .take_while(|other| other.run == row.run);
+        match same_run.filter(|other| other.can_absorb(&row)).last() {
             Some(other) => {
                 other.step += &format!(", {}", row.step);
                 other.arguments.append(&mut row.arguments);
@@ -177,7 +184,12 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
         }));
     }
 
-    let mut lines = vec![String::new(); rows.len() + 1];
+    join_columns(columns, rows.len() + 1)
+}
+
+/// Puts columns of `height` cells side by side, and omits the empty ones.
+fn join_columns(columns: Vec<Vec<String>>, height: usize) -> Vec<String> {
+    let mut lines = vec![String::new(); height];
     for cells in columns {
         let Some(widest @ 1..) = cells.iter().map(|cell| width(cell)).max() else {
             continue;
@@ -228,16 +240,23 @@ fn sparkline(metric: &v1::Metric) -> Option<String> {
         }
     }
 
-    let mean = |(sum, count): (f64, u32)| (count > 0).then(|| sum / f64::from(count));
-    let means: Vec<Option<f64>> = parts.into_iter().map(mean).collect();
+    let means: Vec<Option<f64>> = parts
+        .into_iter()
+        .map(|(sum, count)| (count > 0).then(|| sum / f64::from(count)))
+        .collect();
     let low = means.iter().flatten().copied().reduce(f64::min)?;
     let high = means.iter().flatten().copied().reduce(f64::max)?;
     let top = (SPARKLINE_LEVELS.len() - 1) as f64;
 
-    // A flat series gives NaN, which converts to 0.
-    let level = |mean: f64| ((mean - low) / (high - low) * top).round().clamp(0.0, top) as usize;
-    let bar = |mean: Option<f64>| mean.map_or('·', |mean| SPARKLINE_LEVELS[level(mean)]);
-    (length > 1).then(|| means.into_iter().map(bar).collect())
+    let bars = means.into_iter().map(|mean| {
+        let Some(mean) = mean else {
+            return '·';
+        };
+        // A flat series gives NaN, which converts to 0.
+        let level = ((mean - low) / (high - low) * top).round().clamp(0.0, top);
+        SPARKLINE_LEVELS[level as usize]
+    });
+    (length > 1).then(|| bars.collect())
 }
 
 pub fn write_json(
@@ -270,10 +289,9 @@ pub fn write_json(
             json.object_field("series")?;
             for (name, metric) in &row.metrics {
                 json.array_field(name)?;
-                metric
-                    .points
-                    .iter()
-                    .try_for_each(|point| json.raw(point_json(point)))?;
+                for point in &metric.points {
+                    json.raw(point_json(point))?;
+                }
                 json.end_array()?;
             }
             json.end_object()?;
@@ -287,14 +305,16 @@ pub fn write_json(
 fn write_values<'a>(
     json: &mut JsonWriter<impl Write>,
     key: &str,
-    mut values: impl Iterator<Item = (&'a String, &'a String)>,
+    values: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> io::Result<()> {
     json.object_field(key)?;
-    values.try_for_each(|(name, value)| json.field(name, value))?;
+    for (name, value) in values {
+        json.field(name, value)?;
+    }
     json.end_object()
 }
 
-/// One line, since there may be millions.
+/// Formats a point on a single line, since a series may have millions of points.
 fn point_json(point: &v1::MetricPoint) -> String {
     let step = point
         .step
@@ -317,37 +337,41 @@ pub fn panels(rows: &[MetricRow], layout: Layout) -> Vec<MetricPanel> {
     for row in rows.iter() {
         *rows_of_run.entry(&row.run).or_default() += 1;
     }
-    let label = |row: &MetricRow| match (layout.has_runs, rows_of_run[row.run.as_str()]) {
-        (true, 1) => row.run.clone(),
-        (true, _) => format!("{}/{}", row.run, row.step_label(layout)),
-        (false, _) => row.step_label(layout),
-    };
+    let mut panels = Vec::new();
+    for name in metric_names(rows) {
+        let mut curves = Vec::new();
+        for row in rows {
+            let points = row.metrics.get(name).map(coordinates).unwrap_or_default();
+            if points.is_empty() {
+                continue;
+            }
+            let label = match (layout.has_runs, rows_of_run[row.run.as_str()]) {
+                (true, 1) => row.run.clone(),
+                (true, _) => format!("{}/{}", row.run, row.step_label(layout)),
+                (false, _) => row.step_label(layout),
+            };
+            curves.push((label, points));
+        }
+        if !curves.is_empty() {
+            panels.push(MetricPanel {
+                title: name.clone(),
+                curves,
+            });
+        }
+    }
+    panels
+}
 
-    let point = |point: &v1::MetricPoint| {
-        Some((
-            point.step.map_or(point.index as f64, |step| step as f64),
-            finite(point)?,
-        ))
-    };
-
-    let panel = |name: &String| {
-        let curves = rows.iter().filter_map(|row| {
-            let points: Vec<_> = row
-                .metrics
-                .get(name)?
-                .points
-                .iter()
-                .filter_map(point)
-                .collect();
-            (!points.is_empty()).then(|| (label(row), points))
-        });
-        let curves: Vec<_> = curves.collect();
-        (!curves.is_empty()).then(|| MetricPanel {
-            title: name.clone(),
-            curves,
+/// The x and y of each point whose value is a finite number.
+fn coordinates(metric: &v1::Metric) -> Vec<(f64, f64)> {
+    metric
+        .points
+        .iter()
+        .filter_map(|point| {
+            let x = point.step.map_or(point.index as f64, |step| step as f64);
+            Some((x, finite(point)?))
         })
-    };
-    metric_names(rows).into_iter().filter_map(panel).collect()
+        .collect()
 }
 
 #[cfg(test)]

@@ -39,13 +39,15 @@ impl Metrics {
             is_partial,
         } = MetricSummary::from_outputs(&node.outputs);
         if !metrics.is_empty() {
-            let values = metrics
+            let mut values: Vec<_> = metrics
                 .iter()
-                .map(|(name, last)| describe(name, &last.json, last.count));
-            let text = values
-                .chain(is_partial.then(|| "…".to_owned()))
-                .collect::<Vec<_>>();
-            return self.add(&node.path, self.items.name(&node.path), text.join("  "));
+                .map(|(name, last)| describe(name, &last.json, last.count))
+                .collect();
+            if is_partial {
+                values.push("…".to_owned());
+            }
+            self.add(&node.path, self.items.name(&node.path), values.join("  "));
+            return;
         }
 
         let has_no_outcome = node.attempts.last().is_some_and(|last| {
@@ -100,21 +102,17 @@ impl Metrics {
             .map(|(step, _)| width(step))
             .max()
             .unwrap_or(0);
-        let rows = self
-            .rows
-            .iter()
-            .map(|(step, text)| format!("{}  {text}", padded(step, column)));
-        let rest = (self.omitted > 0).then(|| {
-            format!(
+        let mut lines = vec![String::new(), "METRICS".to_owned()];
+        for (step, text) in &self.rows {
+            lines.push(format!("{}  {text}", padded(step, column)));
+        }
+        if self.omitted > 0 {
+            lines.push(format!(
                 "… and {} more steps; `dagmar metrics` lists all",
                 self.omitted
-            )
-        });
-        [String::new(), "METRICS".to_owned()]
-            .into_iter()
-            .chain(rows)
-            .chain(rest)
-            .collect()
+            ));
+        }
+        lines
     }
 }
 

@@ -19,7 +19,9 @@ pub fn lines(
     options: &[(String, String)],
 ) -> Vec<String> {
     let mut lines: Vec<String> = graph.description.trim().lines().map(escaped).collect();
-    lines.extend((!lines.is_empty()).then(String::new));
+    if !lines.is_empty() {
+        lines.push(String::new());
+    }
     lines.push(format!("Usage: dagmar run {file} [OPTIONS]"));
     let parameters: Vec<&Parameter> = graph
         .parameters
@@ -64,50 +66,43 @@ fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> (St
     let kind = python
         .annotation
         .unwrap_or_else(|| parameter.kind.as_str().to_owned());
-    let declared = || {
-        Some(
-            describe_references(parameter.default.as_ref()?)
-                .raw_json()
-                .to_owned(),
-        )
-    };
-
     let partitioning = graph
         .settings
         .partition
         .as_ref()
         .filter(|partition| partition.name == parameter.name);
-    let last = || {
-        Some(format!(
+    let default = match partitioning {
+        Some(partitioning) => Some(format!(
             "the last complete {}",
-            partitioning?.period.as_str()
-        ))
+            partitioning.period.as_str()
+        )),
+        None => python.default.or_else(|| declared_default(parameter)),
+    };
+    let default_note = match default {
+        Some(default) => format!("[default: {}]", truncate(&default, DEFAULT_WIDTH_MAX)),
+        None if parameter.is_bound => "[set automatically]".to_owned(),
+        None => "[required]".to_owned(),
     };
 
-    let absent = if parameter.is_bound {
-        "[set automatically]"
-    } else {
-        "[required]"
-    };
-
-    let default = last()
-        .or(python.default)
-        .or_else(declared)
-        .map_or(absent.to_owned(), |default| {
-            format!("[default: {}]", truncate(&default, DEFAULT_WIDTH_MAX))
-        });
     let choices: Vec<String> = parameter.choices.iter().map(Value::unquoted).collect();
-    let choices = (!choices.is_empty()).then(|| format!("[choices: {}]", choices.join(", ")));
-    let notes = choices.as_deref().into_iter().chain([&*default]);
-    let words: Vec<&str> = parameter
+    let mut words: Vec<String> = parameter
         .description
         .split_whitespace()
-        .chain(notes)
+        .map(str::to_owned)
         .collect();
+    if !choices.is_empty() {
+        words.push(format!("[choices: {}]", choices.join(", ")));
+    }
+    words.push(default_note);
     (
         escaped(&format!("{}: {kind}", parameter.name)),
         escaped(&words.join(" ")),
     )
+}
+
+fn declared_default(parameter: &Parameter) -> Option<String> {
+    let default = describe_references(parameter.default.as_ref()?);
+    Some(default.raw_json().to_owned())
 }
 
 fn example(kind: ParameterKind) -> &'static str {

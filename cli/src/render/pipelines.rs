@@ -7,7 +7,7 @@ use dagmar_proto::convert::{span, wall_time};
 use dagmar_proto::v1::{self, PartitionState};
 use serde_json::{Value as Json, json};
 
-use super::fields::{enum_word, time_json};
+use super::fields::{enum_word, non_empty, nonzero_counts, time_json};
 use super::schedules::due_time;
 use super::screen::mark_of_run;
 use super::table::{Cell, Table};
@@ -161,8 +161,11 @@ fn version_table(
             plain(&format!("{:.10}{changes}", version.commit)),
         ]);
     }
-    let rest = (hidden > 0).then(|| format!("and {hidden} more; `-o json` lists all versions"));
-    table.lines(screen).into_iter().chain(rest).collect()
+    let mut lines = table.lines(screen);
+    if hidden > 0 {
+        lines.push(format!("and {hidden} more; `-o json` lists all versions"));
+    }
+    lines
 }
 
 pub fn partition_table(partitions: &[v1::PartitionStatus], screen: &Screen) -> Vec<String> {
@@ -261,12 +264,17 @@ fn triggers(pipeline: &v1::PipelineSummary) -> Vec<String> {
         objects,
         ..
     } = pipeline;
-    let all = [
-        (!cron.is_empty()).then(|| format!("schedule {cron} {time_zone}").trim_end().to_owned()),
-        (!upstream.is_empty()).then(|| format!("success of {}", upstream.join(", "))),
-        (!objects.is_empty()).then(|| format!("objects in {objects}")),
-    ];
-    all.into_iter().flatten().collect()
+    let mut triggers = Vec::new();
+    if !cron.is_empty() {
+        triggers.push(format!("schedule {cron} {time_zone}").trim_end().to_owned());
+    }
+    if !upstream.is_empty() {
+        triggers.push(format!("success of {}", upstream.join(", ")));
+    }
+    if !objects.is_empty() {
+        triggers.push(format!("objects in {objects}"));
+    }
+    triggers
 }
 
 /// `2 running, 5 queued`
@@ -274,17 +282,15 @@ fn activity(pipeline: &v1::PipelineSummary) -> String {
     let counts = [
         (pipeline.active_runs, "running"),
         (pipeline.queued_runs, "queued"),
-    ]
-    .into_iter();
-    let parts = counts
-        .filter(|(count, _)| *count > 0)
-        .map(|(n, word)| format!("{n} {word}"));
-    parts.collect::<Vec<_>>().join(", ")
+    ];
+    nonzero_counts(counts).join(", ")
 }
 
 fn assignment(parameter: &v1::NamedValue) -> String {
-    let value = Value::parse(&parameter.json).map(|value| describe_references(&value).unquoted());
-    let value = value.unwrap_or_else(|_| parameter.json.clone());
+    let value = match Value::parse(&parameter.json) {
+        Ok(value) => describe_references(&value).unquoted(),
+        Err(_) => parameter.json.clone(),
+    };
     format!("{}={}", parameter.name, truncate(&value, VALUE_WIDTH_MAX))
 }
 
@@ -301,23 +307,19 @@ fn run_cell(run: &v1::PipelineRun) -> Cell {
     }))
 }
 
-fn optional(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
-}
-
 pub fn summary_json(pipeline: &v1::PipelineSummary) -> Json {
-    let partition = optional(&pipeline.partition_name)
+    let partition = non_empty(&pipeline.partition_name)
         .map(|name| json!({ "name": name, "every": pipeline.partition_period }));
     json!({
         "name": pipeline.name,
         "description": pipeline.description,
         "version": version_number(pipeline),
-        "paused_by": optional(&pipeline.paused_by),
-        "cron": optional(&pipeline.cron),
-        "time_zone": optional(&pipeline.time_zone),
+        "paused_by": non_empty(&pipeline.paused_by),
+        "cron": non_empty(&pipeline.cron),
+        "time_zone": non_empty(&pipeline.time_zone),
         "next_run_at": time_json(pipeline.next_run_time.as_ref().map(wall_time)),
         "upstream": pipeline.upstream,
-        "objects": optional(&pipeline.objects),
+        "objects": non_empty(&pipeline.objects),
         "partition": partition,
         "max_runs": pipeline.max_runs,
         "deadline_seconds": pipeline.deadline.map(|deadline| deadline.seconds),
@@ -364,7 +366,7 @@ fn version_json(version: &v1::PipelineVersion) -> Json {
         "number": version.number,
         "created_at": time_json(version.create_time.as_ref().map(wall_time)),
         "author": author(version),
-        "commit": optional(&version.commit),
+        "commit": non_empty(&version.commit),
         "is_dirty": version.is_dirty,
         "project": version.project,
         "file": version.file,

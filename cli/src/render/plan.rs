@@ -11,76 +11,91 @@ const LISTED_WORKERS_MAX: u32 = 3;
 
 /// The changed files, and then one line for each task: `each[*].ask  runs: command changed`.
 pub fn lines(plan: &RunPlan) -> Vec<String> {
-    let more = |count, noun| (count > 0).then(|| format!("and {}", format_count(count, noun)));
-    let files = plan.changed_files.iter().map(|file| {
+    let mut lines = Vec::new();
+    for file in &plan.changed_files {
         let change = match (&file.left, &file.right) {
             (None, _) => "added",
             (_, None) => "removed",
             _ => "changed",
         };
-        escaped(&format!("{change}: {}", file.subject))
-    });
-    let names: Vec<&str> = plan.steps.iter().map(|step| step.path.as_str()).collect();
-    let width = names
+        lines.push(escaped(&format!("{change}: {}", file.subject)));
+    }
+    if plan.omitted_file_count > 0 {
+        let more = format_count(plan.omitted_file_count, "more file");
+        lines.push(format!("and {more}"));
+    }
+
+    let width = plan
+        .steps
         .iter()
-        .map(|name| name.chars().count())
+        .map(|step| step.path.chars().count())
         .max()
         .unwrap_or_default();
-    let steps = plan.steps.iter().zip(&names).map(|(step, name)| {
+    for step in &plan.steps {
         let may_run = matches!(step.action(), StepAction::Run | StepAction::Unknown);
         let workers = match plan.worker_count {
             Some(total) if may_run => format!("  ({})", workers(step, total)),
             _ => String::new(),
         };
-        escaped(&format!("{name:width$}  {}{workers}", action(step)))
-    });
-    let files = files.chain(more(plan.omitted_file_count, "more file"));
-    let steps = steps.chain(more(plan.omitted_step_count, "more step"));
-    files.chain(steps).chain(notes(plan)).collect()
+        let line = format!("{:width$}  {}{workers}", step.path, action(step));
+        lines.push(escaped(&line));
+    }
+    if plan.omitted_step_count > 0 {
+        let more = format_count(plan.omitted_step_count, "more step");
+        lines.push(format!("and {more}"));
+    }
+
+    lines.extend(notes(plan));
+    lines
 }
 
 /// What the plan could not check about the results that it keeps.
-fn notes(plan: &RunPlan) -> impl Iterator<Item = String> {
-    let untraced = (plan.untraced_task_count > 0 && !plan.changed_files.is_empty()).then(|| {
-        format!(
+fn notes(plan: &RunPlan) -> Vec<String> {
+    let mut notes = Vec::new();
+    if plan.untraced_task_count > 0 && !plan.changed_files.is_empty() {
+        notes.push(format!(
             "note: {} without a trace may have read these files; `trace: true` detects this. To rerun \
              a step, pass `--step NAME` to `retry`, or `run` without `--use-cached`",
             format_count(plan.untraced_task_count, "kept step")
-        )
-    });
-    let unchecked = plan.unchecked_input.as_ref().map(|path| {
-        escaped(&format!(
+        ));
+    }
+    if let Some(path) = &plan.unchecked_input {
+        notes.push(escaped(&format!(
             "note: inputs that cannot be checked here, such as {path}, count as unchanged"
-        ))
+        )));
+    }
+    notes
+}
+
+fn step_json(step: &PlannedStep, plan: &RunPlan) -> Json {
+    let action = match step.action() {
+        StepAction::Reuse => "keep",
+        StepAction::Skip => "skip",
+        StepAction::Unknown => "unknown",
+        StepAction::Run | StepAction::Unspecified => "run",
+    };
+
+    let mut json = json!({
+        "step": step.path, "action": action, "keeps": step.reused_count, "runs": step.rerun_count,
+        "reasons": step.reasons,
     });
-    untraced.into_iter().chain(unchecked)
+    if plan.worker_count.is_some() {
+        json["workers"] = step.workers.clone().into();
+    }
+    json
 }
 
 pub fn json(plan: &RunPlan) -> Json {
-    let step = |step: &PlannedStep| {
-        let action = match step.action() {
-            StepAction::Reuse => "keep",
-            StepAction::Skip => "skip",
-            StepAction::Unknown => "unknown",
-            StepAction::Run | StepAction::Unspecified => "run",
-        };
-
-        let mut json = json!({
-            "step": step.path, "action": action, "keeps": step.reused_count, "runs": step.rerun_count,
-            "reasons": step.reasons,
-        });
-        if plan.worker_count.is_some() {
-            json["workers"] = step.workers.clone().into();
-        }
-        json
-    };
-
     let changed: Vec<_> = plan
         .changed_files
         .iter()
         .map(|file| &file.subject)
         .collect();
-    let steps: Vec<_> = plan.steps.iter().map(step).collect();
+    let steps: Vec<_> = plan
+        .steps
+        .iter()
+        .map(|step| step_json(step, plan))
+        .collect();
     json!({
         "changed_files": changed, "steps": steps, "omitted_steps": plan.omitted_step_count,
         "untraced_steps": plan.untraced_task_count, "unchecked_input": plan.unchecked_input,

@@ -21,6 +21,7 @@ use dagmar_common::time::{Span, WallTime};
 
 use self::throughput::Throughput;
 use super::Screen;
+use super::fields::nonzero_counts;
 use super::map_items::is_below;
 use super::screen::{StatusMark, mark_of_node, mark_of_run};
 use super::suggestions::in_namespace;
@@ -58,7 +59,7 @@ pub struct ProgressView {
     maps: HashMap<Arc<str>, Throughput>,
     /// The longest name so far. It never shrinks, so the columns stay put as rows come and go.
     name_width: usize,
-    /// For the commands that it suggests.
+    /// The value of `--namespace`, which suggested commands repeat.
     namespace: Option<Namespace>,
 }
 
@@ -82,14 +83,12 @@ impl ProgressView {
         let summary = progress.summary.clone();
         let (rows, omitted) = select_rows(progress, steps_that_fit(screen));
         self.observe(&rows, &summary, now);
-        let time_left = |step: &StepProgress| {
-            let remaining = step.frame_count.saturating_sub(finished(step));
-            self.maps.get(&step.name)?.time_left(remaining, now)
-        };
-
         let mut lines = Vec::new();
         if summary.status == RunStatus::Running {
-            let slowest_map = rows.iter().filter_map(time_left).max();
+            let slowest_map = rows
+                .iter()
+                .filter_map(|step| self.time_left(step, now))
+                .max();
             let estimate = eta.and_then(|eta| estimate(eta, slowest_map, now));
             lines.push(header(&summary, estimate, now, screen));
         }
@@ -101,38 +100,24 @@ impl ProgressView {
             let name = short_name(&step.name, name_width);
             line.push(PLAIN, &padded(&name, name_width));
             if step.is_map && step.frame_count > 0 {
-                push_items(&mut line, step, time_left(step));
+                push_items(&mut line, step, self.time_left(step, now));
             } else {
                 push_state(&mut line, step, now);
             }
             lines.push(line.finish());
         }
 
-        let note = |text: String| {
+        for note in footnotes(&summary, omitted) {
             let mut line = Line::new(screen);
-            line.push(PLAIN, &in_namespace(&text, self.namespace.as_ref()));
-            line.finish()
-        };
-
-        if summary.state() == RunState::Paused {
-            let reason = escaped(&summary.reason);
-            lines.push(note(format!(
-                "  {reason}: dagmar resume {}",
-                summary.run_id
-            )));
-        }
-
-        if summary.state() == RunState::Queued {
-            lines.push(note(format!("  queued: dagmar why {}", summary.run_id)));
-        }
-        if omitted > 0 {
-            let steps = display::format_count(omitted, "more step");
-            lines.push(note(format!(
-                "  {steps} (total: {})",
-                counts_text(&summary)
-            )));
+            line.push(PLAIN, &in_namespace(&note, self.namespace.as_ref()));
+            lines.push(line.finish());
         }
         lines
+    }
+
+    fn time_left(&self, map: &StepProgress, now: WallTime) -> Option<Span> {
+        let remaining = map.frame_count.saturating_sub(finished(map));
+        self.maps.get(&map.name)?.time_left(remaining, now)
     }
 
     fn observe(&mut self, rows: &[StepProgress], summary: &RunSummary, now: WallTime) {
@@ -152,6 +137,24 @@ impl ProgressView {
             }
         }
     }
+}
+
+/// The lines below the steps: why the run is waiting, and how many steps are not shown.
+fn footnotes(summary: &RunSummary, omitted: u64) -> Vec<String> {
+    let run = &summary.run_id;
+    let mut notes = Vec::new();
+    if summary.state() == RunState::Paused {
+        let reason = escaped(&summary.reason);
+        notes.push(format!("  {reason}: dagmar resume {run}"));
+    }
+    if summary.state() == RunState::Queued {
+        notes.push(format!("  queued: dagmar why {run}"));
+    }
+    if omitted > 0 {
+        let steps = display::format_count(omitted, "more step");
+        notes.push(format!("  {steps} (total: {})", counts_text(summary)));
+    }
+    notes
 }
 
 /// Selects at most `limit` rows, each step followed by its nested maps, and counts the omitted steps.
@@ -451,18 +454,14 @@ pub fn counts_text(summary: &RunSummary) -> String {
     };
 
     let counts = &summary.counts;
-    let parts = [
+    let nonzero = nonzero_counts([
         (counts.succeeded, "done"),
         (counts.failed, "failed"),
         (counts.cancelled, "cancelled"),
         (counts.skipped, "skipped"),
         (counts.active, active),
         (counts.waiting, "waiting"),
-    ];
-    let nonzero = parts.iter().filter(|(count, _)| *count > 0);
-    let nonzero: Vec<String> = nonzero
-        .map(|(count, label)| format!("{count} {label}"))
-        .collect();
+    ]);
     if nonzero.is_empty() {
         "nothing yet".to_owned()
     } else {

@@ -5,6 +5,7 @@ use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
 use super::Screen;
+use super::fields::nonzero_counts;
 use super::table::{Cell, Table};
 use super::text::escaped;
 
@@ -26,18 +27,14 @@ pub fn table(groups: &[v1::QueuedSteps], screen: &Screen) -> Vec<String> {
 
 /// `2 busy, 1 too small`
 fn workers(group: &v1::QueuedSteps) -> String {
-    let all = [
+    let reasons = nonzero_counts([
         (group.busy_worker_count, "busy"),
         (group.undersized_worker_count, "too small"),
         (group.unlabeled_worker_count, "missing labels"),
         (group.draining_worker_count, "draining"),
         (group.disconnected_worker_count, "disconnected"),
         (group.unhealthy_worker_count, "unhealthy"),
-    ];
-    let present = all.iter().filter(|(count, _)| *count > 0);
-    let reasons: Vec<_> = present
-        .map(|(count, label)| format!("{count} {label}"))
-        .collect();
+    ]);
     if reasons.is_empty() {
         format_count(0, "worker")
     } else {

@@ -120,52 +120,54 @@ pub fn summary(reports: &[Report]) -> String {
     )
 }
 
-pub fn json(report: &Report) -> Json {
-    let outputs = report.outputs.iter().map(|output| {
-        let result = match output.result() {
-            ReproducedOutputResult::Different => "different",
-            ReproducedOutputResult::Varies => "varies",
-            _ => "same",
-        };
+fn output_json(output: &ReproducedOutput) -> Json {
+    let result = match output.result() {
+        ReproducedOutputResult::Different => "different",
+        ReproducedOutputResult::Varies => "varies",
+        _ => "same",
+    };
 
-        let ReproducedOutput {
-            step,
-            name,
-            original,
-            reproduced,
-            ..
-        } = output;
-        json!({
-            "step": step,
-            "name": name,
-            "result": result,
-            "original": original,
-            "reproduced": reproduced,
-        })
-    });
-    let caveats = report.caveats.iter().map(|caveat| {
-        let ReproductionCaveat {
-            step,
-            kind,
-            message,
-            prevents_verification,
-        } = caveat;
-        json!({
-            "step": step,
-            "kind": kind,
-            "message": message,
-            "prevents_verification": prevents_verification,
-        })
-    });
+    let ReproducedOutput {
+        step,
+        name,
+        original,
+        reproduced,
+        ..
+    } = output;
+    json!({
+        "step": step,
+        "name": name,
+        "result": result,
+        "original": original,
+        "reproduced": reproduced,
+    })
+}
+
+fn caveat_json(caveat: &ReproductionCaveat) -> Json {
+    let ReproductionCaveat {
+        step,
+        kind,
+        message,
+        prevents_verification,
+    } = caveat;
+    json!({
+        "step": step,
+        "kind": kind,
+        "message": message,
+        "prevents_verification": prevents_verification,
+    })
+}
+
+pub fn json(report: &Report) -> Json {
     json!({
         "run_id": Some(&report.run_id).filter(|run| !run.is_empty()),
         "original_run_id": report.original_run_id,
         "verdict": verdict_label(report.verdict()).replace(' ', "_"),
-        "outputs": outputs.collect::<Vec<_>>(),
+        "outputs": Json::from_iter(report.outputs.iter().map(output_json)),
         "same_count": report.same_count,
         "different_count": report.different_count,
         "varying_count": report.varying_count,
-        "caveats": caveats.collect::<Vec<_>>(),
+        "caveats": Json::from_iter(report.caveats.iter().map(caveat_json)),
         "executed_count": report.executed_count,
         "replayed_count": report.replayed_count,
         "changed_files": report.changed_files,
@@ -294,18 +296,14 @@ fn code(text: &str) -> String {
 
 /// Text in which no character is markup.
 fn plain(text: &str) -> String {
-    let escape = |character: char| {
-        "\\`*_[]<>#@~&"
-            .contains(character)
-            .then_some('\\')
-            .into_iter()
-            .chain([character])
-    };
-    escaped(text)
-        .replace('\n', " ")
-        .chars()
-        .flat_map(escape)
-        .collect()
+    let mut markdown = String::new();
+    for character in escaped(text).replace('\n', " ").chars() {
+        if "\\`*_[]<>#@~&".contains(character) {
+            markdown.push('\\');
+        }
+        markdown.push(character);
+    }
+    markdown
 }
 
 #[cfg(test)]

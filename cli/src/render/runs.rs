@@ -126,21 +126,38 @@ pub struct StepTable {
     is_selection: bool,
     /// The rows of each step inside of maps, by its name and state.
     groups: HashMap<(String, &'static str), Group>,
-    /// Leased steps of an interrupted run are not running.
+    /// If the run is interrupted, its leased steps are shown as interrupted instead of running.
     run_state: RunState,
-    /// Rows by (rank, position).
-    rows: BTreeMap<(u8, u64), StepRow>,
+    rows: BTreeMap<RowKey, StepRow>,
     next: u64,
     omitted: u64,
     items: Items,
     files: Files,
 }
 
+/// Orders rows by importance. A full table drops the row with the highest key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RowKey {
+    rank: Rank,
+    /// The position in the run log, by which the remaining rows are printed.
+    position: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Failed,
+    Running,
+    Cancelled,
+    Other,
+    /// Like `Other`, for a step in a single item of a map or a loop.
+    OtherItem,
+}
+
 #[derive(Default)]
 struct Group {
     rows: usize,
     /// The key of the row that summarizes the remaining items.
-    summary_key: Option<(u8, u64)>,
+    summary_key: Option<RowKey>,
 }
 
 struct StepRow {
@@ -201,33 +218,41 @@ impl StepTable {
             status => mark_of_node(status),
         };
 
-        let priority = match node.status {
-            NodeStatus::Failed => 0,
-            NodeStatus::Leased => 1,
-            NodeStatus::Cancelled => 2,
-            _ => 3,
+        let rank = match node.status {
+            NodeStatus::Failed => Rank::Failed,
+            NodeStatus::Leased => Rank::Running,
+            NodeStatus::Cancelled => Rank::Cancelled,
+            _ => Rank::Other,
         };
 
         let position = self.next;
         self.next += 1;
         let Some(step) = step else {
-            return self.insert((priority, position), StepRow::new(node, path, mark, count));
+            return self.insert(
+                RowKey { rank, position },
+                StepRow::new(node, path, mark, count),
+            );
         };
 
         let group = self.groups.entry((step.clone(), mark.label)).or_default();
-        if group.rows
-            < if self.is_selection {
-                STEPS_MAX
-            } else {
-                ROWS_PER_STEP
-            }
-        {
+        let rows_max = if self.is_selection {
+            STEPS_MAX
+        } else {
+            ROWS_PER_STEP
+        };
+        if group.rows < rows_max {
             group.rows += 1;
-            let rank = if priority == 3 { 4 } else { priority };
-            return self.insert((rank, position), StepRow::new(node, path, mark, count));
+            let rank = match rank {
+                Rank::Other => Rank::OtherItem,
+                rank => rank,
+            };
+            return self.insert(
+                RowKey { rank, position },
+                StepRow::new(node, path, mark, count),
+            );
         }
 
-        let key = *group.summary_key.get_or_insert((priority, position));
+        let key = *group.summary_key.get_or_insert(RowKey { rank, position });
         if let Some(rest) = self.rows.get_mut(&key) {
             rest.count += count;
             return;
@@ -247,7 +272,7 @@ impl StepTable {
     }
 
     /// Adds a row; if the table is full, the row with the highest key is only counted.
-    fn insert(&mut self, key: (u8, u64), row: StepRow) {
+    fn insert(&mut self, key: RowKey, row: StepRow) {
         self.rows.insert(key, row);
         if self.rows.len() > STEPS_MAX {
             self.omitted += self.rows.pop_last().map_or(0, |(_, row)| row.count);
@@ -263,25 +288,21 @@ impl StepTable {
         if self.rows.is_empty() {
             return Vec::new();
         }
-        let in_order = self
+        let in_order: BTreeMap<_, _> = self
             .rows
             .into_iter()
-            .map(|((_, position), row)| (position, row));
-        let in_order: BTreeMap<_, _> = in_order.collect();
+            .map(|(key, row)| (key.position, row))
+            .collect();
         let headers = ["STEP", "STATE", "ATTEMPT", "DURATION", "REASON"];
         let mut table = Table::new(&headers, &["DURATION", "ATTEMPT", "REASON"]);
-        for StepRow {
-            mut cells,
-            frames,
-            count,
-            is_summary,
-        } in in_order.into_values()
-        {
-            if is_summary {
-                cells[0].text += &format!(" ({count} more)");
+        for row in in_order.into_values() {
+            let mut cells = row.cells;
+            if row.is_summary {
+                cells[0].text += &format!(" ({} more)", row.count);
             }
-            let noun = frames.and_then(|(path, count)| Some((names?.frame_noun(&path)?, count)));
-            if let Some((noun, count)) = noun {
+            if let Some((path, count)) = row.frames
+                && let Some(noun) = names.and_then(|names| names.frame_noun(&path))
+            {
                 cells[0].text += &format!(" ({})", display::format_count(count.into(), noun));
             }
             // Reserve half of the width for the state; `-o json` has the full name.
@@ -337,9 +358,9 @@ impl StepRow {
         causes.retain(|cause| !cause.is_empty());
         let cause = causes.join("; ");
         let ended = last.filter(|last| last.status != AttemptStatus::Running);
-        let duration =
-            ended.and_then(|last| display::format_attempt_duration(last.status, last.duration));
-        let duration = duration.unwrap_or_else(|| "-".to_owned());
+        let duration = ended
+            .and_then(|last| display::format_attempt_duration(last.status, last.duration))
+            .unwrap_or_else(|| "-".to_owned());
         let cells = vec![
             Cell::plain(path),
             Cell::marked(mark),
@@ -436,7 +457,7 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
     )];
     let mut field = |name: &str, value: String| {
         if !value.is_empty() {
-            // No other table has the changed files, or the URL of an object.
+            // These two are never truncated: changed files and object URLs are shown nowhere else.
             let width = if matches!(name, "code" | "trigger") {
                 usize::MAX
             } else {
@@ -507,36 +528,23 @@ pub struct Origin<'a> {
 impl Origin<'_> {
     /// `n=5  name=x`, as `-p` takes them.
     fn parameters(&self) -> String {
-        let format_parameter = |(name, value): &(Arc<str>, Value)| {
-            if let Some(artifact) = Artifact::from_output(name, value) {
-                return escaped(&display::format_artifact(&artifact));
-            }
-            let width = if DataRef::from_value(value).is_some() {
-                DATA_WIDTH_MAX
-            } else {
-                VALUE_WIDTH_MAX
-            };
-
-            let preview = run_result::preview(value, &[], RESULT_BYTES_MAX);
-            let text = escaped(
-                &preview
-                    .unwrap_or_else(|| display::describe_references(value))
-                    .unquoted(),
-            );
-            format!("{}={}", escaped(name), truncate(&text, width))
-        };
-
         let visible = self
             .parameters
             .iter()
             .filter(|(name, _)| !parameter::is_hidden(name));
-        visible.map(format_parameter).collect::<Vec<_>>().join("  ")
+        visible
+            .map(|(name, value)| format_parameter(name, value))
+            .collect::<Vec<_>>()
+            .join("  ")
     }
 
     /// The commit, and whether the files differed from it.
     fn code(&self) -> String {
-        let known = self.code.iter().filter(|code| !code.identifier.is_empty());
-        let mut known: Vec<&CodeIdentity> = known.collect();
+        let mut known: Vec<&CodeIdentity> = self
+            .code
+            .iter()
+            .filter(|code| !code.identifier.is_empty())
+            .collect();
         known.dedup_by(|a, b| a.identifier == b.identifier && a.message == b.message);
         let mut texts = Vec::new();
         for (index, code) in known.iter().enumerate() {
@@ -551,6 +559,21 @@ impl Origin<'_> {
         }
         texts.join("; then ")
     }
+}
+
+fn format_parameter(name: &str, value: &Value) -> String {
+    if let Some(artifact) = Artifact::from_output(name, value) {
+        return escaped(&display::format_artifact(&artifact));
+    }
+    let width = if DataRef::from_value(value).is_some() {
+        DATA_WIDTH_MAX
+    } else {
+        VALUE_WIDTH_MAX
+    };
+    let preview = run_result::preview(value, &[], RESULT_BYTES_MAX)
+        .unwrap_or_else(|| display::describe_references(value));
+    let text = escaped(&preview.unquoted());
+    format!("{}={}", escaped(name), truncate(&text, width))
 }
 
 #[cfg(test)]

@@ -54,8 +54,8 @@ impl Screen {
     ) -> Self {
         let size = rustix::termios::tcgetwinsize(stream)
             .ok()
-            .filter(|size| size.ws_col > 0);
-        let size = size.map(|size| (usize::from(size.ws_col), usize::from(size.ws_row)));
+            .filter(|size| size.ws_col > 0)
+            .map(|size| (usize::from(size.ws_col), usize::from(size.ws_row)));
         Screen::detect(stream.is_terminal(), size, color, variable)
     }
 

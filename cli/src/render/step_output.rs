@@ -105,7 +105,8 @@ impl<W: Write> OutputPrinter<W> {
             };
         }
 
-        // Otherwise a finished bar would follow what the step has printed after it.
+        // Settle the step's other stream first. Otherwise a finished progress bar there would
+        // appear below this fragment, which was written later.
         let other = match fragment.stream {
             LogStream::Stdout => LogStream::Stderr,
             LogStream::Stderr => LogStream::Stdout,
@@ -202,8 +203,8 @@ impl<W: Write> OutputPrinter<W> {
 
         self.print_prefix(name, partial.at, separator)?;
         if self.style.is_terminal {
-            self.out
-                .write_all(escaped_for_terminal(&partial.line).0.as_bytes())?;
+            let (text, _) = escaped_for_terminal(&partial.line);
+            self.out.write_all(text.as_bytes())?;
         } else {
             self.out.write_all(&partial.line)?;
         }

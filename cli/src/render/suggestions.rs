@@ -29,14 +29,14 @@ const SCOPED_COMMANDS: &[&str] = &[
     "why",
 ];
 
-/// Adds `--namespace` to the suggested commands, whose authors do not know how it was selected.
+/// Adds `--namespace` to the suggested commands, so that they work when they are copied.
 pub fn in_namespace(text: &str, namespace: Option<&Namespace>) -> String {
     let Some(namespace) = namespace else {
         return text.to_owned();
     };
     let mut parts = text.split(PROGRAM);
-    let start = parts.next().unwrap_or_default().to_owned();
-    parts.fold(start, |text, rest| {
+    let mut adapted = parts.next().unwrap_or_default().to_owned();
+    for rest in parts {
         let command = rest
             .split(|character: char| !character.is_ascii_lowercase())
             .next()
@@ -44,12 +44,13 @@ pub fn in_namespace(text: &str, namespace: Option<&Namespace>) -> String {
         let has_target = ["--namespace", "--local"]
             .iter()
             .any(|flag| rest.contains(flag));
+        adapted += PROGRAM;
         if SCOPED_COMMANDS.contains(&command) && !has_target {
-            format!("{text}{PROGRAM}--namespace {namespace} {rest}")
-        } else {
-            text + PROGRAM + rest
+            adapted += &format!("--namespace {namespace} ");
         }
-    })
+        adapted += rest;
+    }
+    adapted
 }
 
 #[cfg(test)]

@@ -4,6 +4,15 @@ use super::Screen;
 use super::screen::StatusMark;
 use super::text::{truncate, width};
 
+/// Spaces between two columns.
+const GAP: usize = 2;
+
+/// The leading columns that are shown even if they are empty, and never truncated.
+const FIXED_COLUMNS: usize = 2;
+
+/// Optional columns are dropped before the last column is truncated to less than this.
+const LAST_COLUMN_WIDTH_MIN: usize = 12;
+
 pub struct Cell {
     pub text: String,
     mark: Option<StatusMark>,
@@ -24,17 +33,22 @@ impl Cell {
         }
     }
 
+    fn render(&self, screen: &Screen) -> String {
+        match self.mark {
+            Some(mark) => format!("{} {}", screen.symbol(mark), self.text),
+            None => self.text.clone(),
+        }
+    }
+
     fn width(&self, screen: &Screen) -> usize {
-        let symbol = self.mark.map_or(0, |mark| {
-            1 + width(
-                &Screen {
-                    has_color: false,
-                    ..*screen
-                }
-                .symbol(mark),
-            )
-        });
-        symbol + width(&self.text)
+        let Some(mark) = self.mark else {
+            return width(&self.text);
+        };
+        let colorless = Screen {
+            has_color: false,
+            ..*screen
+        };
+        width(&colorless.symbol(mark)) + 1 + width(&self.text)
     }
 }
 
@@ -61,66 +75,74 @@ impl Table {
     /// The first two columns are never truncated. The last column takes the remaining width; if that is
     /// too little, dispensable columns are dropped.
     pub fn lines(&self, screen: &Screen) -> Vec<String> {
-        let widths: Vec<usize> = (0..self.headers.len())
-            .map(|column| {
-                let cells = self.rows.iter().map(|row| row[column].width(screen));
-                cells
-                    .chain([width(self.headers[column])])
-                    .max()
-                    .unwrap_or(0)
-            })
-            .collect();
-        let mut columns: Vec<usize> = (0..self.headers.len()).collect();
-        let is_empty = |column: &usize| self.rows.iter().all(|row| row[*column].text.is_empty());
-        columns.retain(|column| *column < 2 || !is_empty(column));
-        let needed = |columns: &[usize]| -> usize {
-            let all: usize = columns.iter().map(|column| widths[*column] + 2).sum();
-            all.saturating_sub(2)
-        };
-        for dropped in &self.optional {
-            let last = columns.last().copied().unwrap_or(0);
-            let flexible = widths[last].min(width(self.headers[last]).max(12));
-            if needed(&columns) - widths[last] + flexible <= screen.width {
-                break;
-            }
-            columns.retain(|column| self.headers[*column] != *dropped);
-        }
-
-        let line = |cell: &dyn Fn(usize) -> (String, usize)| {
-            let mut line = String::new();
-            for (position, column) in columns.iter().enumerate() {
-                let (text, text_width) = cell(*column);
-                if position + 1 < columns.len() {
-                    line += &text;
-                    line += &" ".repeat(widths[*column].saturating_sub(text_width) + 2);
-                } else if position >= 2 {
-                    line += &truncate(
-                        &text,
-                        screen
-                            .width
-                            .saturating_sub(needed(&columns[..position]) + 2),
-                    );
-                } else {
-                    line += &text;
-                }
-            }
-            line.trim_end().to_owned()
-        };
-
-        let mut lines = vec![line(&|column| {
-            let header = self.headers[column];
-            (header.to_owned(), width(header))
-        })];
+        let columns = self.visible_columns(screen);
+        let headers: Vec<Cell> = self.headers.iter().copied().map(Cell::plain).collect();
+        let mut lines = vec![format_row(&headers, &columns, screen)];
         for row in &self.rows {
-            lines.push(line(&|column| {
-                let cell = &row[column];
-                let text = match cell.mark {
-                    Some(mark) => format!("{} {}", screen.symbol(mark), cell.text),
-                    None => cell.text.clone(),
-                };
-                (text, cell.width(screen))
-            }));
+            lines.push(format_row(row, &columns, screen));
         }
         lines
     }
+
+    fn visible_columns(&self, screen: &Screen) -> Vec<Column> {
+        let mut columns = Vec::new();
+        for (index, header) in self.headers.iter().enumerate() {
+            let is_empty = self.rows.iter().all(|row| row[index].text.is_empty());
+            if is_empty && index >= FIXED_COLUMNS {
+                continue;
+            }
+            let widest_cell = self.rows.iter().map(|row| row[index].width(screen)).max();
+            columns.push(Column {
+                index,
+                header,
+                width: widest_cell.unwrap_or(0).max(width(header)),
+            });
+        }
+
+        for dropped in &self.optional {
+            if minimum_width(&columns) <= screen.width {
+                break;
+            }
+            columns.retain(|column| column.header != *dropped);
+        }
+        columns
+    }
+}
+
+struct Column {
+    /// The index of the column's cell in each row.
+    index: usize,
+    header: &'static str,
+    width: usize,
+}
+
+/// The width of a row if its last column is truncated as far as is acceptable.
+fn minimum_width(columns: &[Column]) -> usize {
+    let Some((last, others)) = columns.split_last() else {
+        return 0;
+    };
+    let truncated = width(last.header).max(LAST_COLUMN_WIDTH_MIN);
+    width_with_gaps(others) + last.width.min(truncated)
+}
+
+fn width_with_gaps(columns: &[Column]) -> usize {
+    columns.iter().map(|column| column.width + GAP).sum()
+}
+
+fn format_row(cells: &[Cell], columns: &[Column], screen: &Screen) -> String {
+    let mut line = String::new();
+    for (position, column) in columns.iter().enumerate() {
+        let cell = &cells[column.index];
+        let text = cell.render(screen);
+        if position + 1 < columns.len() {
+            line += &text;
+            line += &" ".repeat(column.width.saturating_sub(cell.width(screen)) + GAP);
+        } else if position >= FIXED_COLUMNS {
+            let used = width_with_gaps(&columns[..position]);
+            line += &truncate(&text, screen.width.saturating_sub(used));
+        } else {
+            line += &text;
+        }
+    }
+    line.trim_end().to_owned()
 }

@@ -85,12 +85,7 @@ pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
     let mut rest = text;
     let available = max.saturating_sub(width(prefix));
     while lines.len() < 2 && width(rest) > available {
-        let mut used = 0;
-        let fits = rest.char_indices().find(|(_, character)| {
-            used += character.width().unwrap_or(0);
-            used > available
-        });
-        let fits = fits.map_or(rest.len(), |(at, _)| at);
+        let fits = fitting_bytes(rest.chars(), available);
         let indent = rest.len() - rest.trim_start().len();
         let blank = rest[..fits].rfind(' ').filter(|at| *at > indent);
         let at = match blank {
@@ -104,20 +99,29 @@ pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
     lines
 }
 
+/// The length in bytes of as many of `characters` as fit into `columns`.
+fn fitting_bytes(characters: impl Iterator<Item = char>, columns: usize) -> usize {
+    let mut used = 0;
+    let mut bytes = 0;
+    for character in characters {
+        used += character.width().unwrap_or(0);
+        if used > columns {
+            break;
+        }
+        bytes += character.len_utf8();
+    }
+    bytes
+}
+
 /// Truncates text in the middle to at most `max` columns: both ends of a path matter.
 pub fn truncate_middle(text: &str, max: usize) -> String {
     if width(text) <= max {
         return text.to_owned();
     }
     let front = truncate(text, max.div_ceil(2));
-    let mut remaining = max.saturating_sub(width(&front));
-    let fits = |character: &char| {
-        let rest = remaining.checked_sub(character.width().unwrap_or(0));
-        remaining = rest.unwrap_or(0);
-        rest.is_some()
-    };
-    let back: Vec<char> = text.chars().rev().take_while(fits).collect();
-    front.chars().chain(back.into_iter().rev()).collect()
+    let remaining = max.saturating_sub(width(&front));
+    let back_start = text.len() - fitting_bytes(text.chars().rev(), remaining);
+    front + &text[back_start..]
 }
 
 /// Pads text with spaces on the right.

@@ -87,10 +87,10 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
     let mut lines = Vec::new();
     let mut add = |label: &str, text: &str| lines.push(format!("{label:<8} {}", escaped(text)));
     let mut outside = Vec::new();
-    for access in Access::ALL
-        .into_iter()
-        .filter(|access| is_verbose || *access != Access::Found)
-    {
+    for access in Access::ALL {
+        if access == Access::Found && !is_verbose {
+            continue;
+        }
         let paths = accessed_paths(trace)
             .filter(|accessed| accessed.access == access)
             .map(|accessed| accessed.path);
@@ -142,27 +142,27 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
     lines
 }
 
+fn file_json(accessed: AccessedPath<'_>) -> Json {
+    let AccessedPath {
+        path,
+        access,
+        state,
+    } = accessed;
+    let mut file = json!({
+        "path": path.to_string(),
+        "access": access.label(),
+        "is_in_project": path.is_in_project(),
+    });
+    if let Some(FileState::File { hash, size, .. }) = state {
+        file["sha256"] = hash.to_string().into();
+        file["size"] = (*size).into();
+    }
+    file
+}
+
 pub fn json(trace: &Trace) -> Json {
-    let files = accessed_paths(trace).map(
-        |AccessedPath {
-             path,
-             access,
-             state,
-         }| {
-            let mut file = json!({
-                "path": path.to_string(),
-                "access": access.label(),
-                "is_in_project": path.is_in_project(),
-            });
-            if let Some(FileState::File { hash, size, .. }) = state {
-                file["sha256"] = hash.to_string().into();
-                file["size"] = (*size).into();
-            }
-            file
-        },
-    );
     json!({
-        "files": Json::from_iter(files),
+        "files": Json::from_iter(accessed_paths(trace).map(file_json)),
         "connections": trace.connections,
         "doubts": Json::from_iter(trace.doubts.iter().map(ToString::to_string)),
         "key": Json::from_iter(trace.key.parts.keys().map(ToString::to_string)),

@@ -39,11 +39,16 @@ impl UnstoredFiles {
         if self.steps.is_empty() {
             return Vec::new();
         }
-        let steps = self.steps.iter().map(|step| format!("not stored: {step}"));
-        let more =
-            (self.omitted > 0).then(|| format!("not stored: files of {} more steps", self.omitted));
+        let mut lines = Vec::new();
+        for step in &self.steps {
+            lines.push(format!("not stored: {step}"));
+        }
+        if self.omitted > 0 {
+            lines.push(format!("not stored: files of {} more steps", self.omitted));
+        }
         let hint = "  fix    catalog: {put: [FILE]}    in the step that writes the file".to_owned();
-        steps.chain(more).chain([hint]).collect()
+        lines.push(hint);
+        lines
     }
 }
 

@@ -52,63 +52,46 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
         ]);
     }
 
-    let reasons = workers.iter().filter_map(|worker| {
-        let reason = worker.unhealthy_reason.as_ref()?;
-        Some(format!(
-            "{} is unhealthy: {}",
-            escaped(&worker.name),
-            escaped(reason)
-        ))
-    });
-
-    // A worker that cannot separate namespaces serves only `default`, which one team need not know.
-    let dedicated = workers.iter().filter(|worker| {
-        worker
+    let mut lines = table.lines(screen);
+    for worker in workers {
+        // Serving only `default` is not reported: every worker that cannot separate namespaces
+        // does so, even in a cluster with a single team.
+        let is_dedicated = worker
             .namespaces
             .iter()
-            .any(|name| name != Namespace::DEFAULT.as_str())
-    });
-    let dedicated = dedicated.map(|worker| {
-        escaped(&format!(
-            "{} is dedicated to {}",
-            worker.name,
-            worker.namespaces.join(", ")
-        ))
-    });
-    table
-        .lines(screen)
-        .into_iter()
-        .chain(dedicated)
-        .chain(reasons)
-        .collect()
+            .any(|name| name != Namespace::DEFAULT.as_str());
+        if is_dedicated {
+            let namespaces = worker.namespaces.join(", ");
+            lines.push(escaped(&format!(
+                "{} is dedicated to {namespaces}",
+                worker.name
+            )));
+        }
+    }
+    for worker in workers {
+        if let Some(reason) = &worker.unhealthy_reason {
+            lines.push(escaped(&format!("{} is unhealthy: {reason}", worker.name)));
+        }
+    }
+    lines
 }
 
 /// `gpus 1/2  memory 4.0 GB/16.0 GB`
 fn resources(worker: &v1::WorkerSummary) -> String {
-    let amount = |name: &str, amount| match name {
-        "memory" => format_bytes(amount),
-        _ => amount.to_string(),
-    };
-    let format_resource = |total: &v1::ResourceAmount| {
-        let mut used = worker
+    let mut parts = Vec::new();
+    for resource in &worker.resources {
+        let total = resource.amount;
+        let used = worker
             .resources_used
             .iter()
-            .filter(|used| used.name == total.name);
-        let used = used.next().map_or(0, |used| used.amount);
-        format!(
-            "{} {}/{}",
-            total.name,
-            amount(&total.name, used),
-            amount(&total.name, total.amount)
-        )
-    };
-
-    worker
-        .resources
-        .iter()
-        .map(format_resource)
-        .collect::<Vec<_>>()
-        .join("  ")
+            .find(|used| used.name == resource.name)
+            .map_or(0, |used| used.amount);
+        parts.push(match resource.name.as_str() {
+            "memory" => format!("memory {}/{}", format_bytes(used), format_bytes(total)),
+            name => format!("{name} {used}/{total}"),
+        });
+    }
+    parts.join("  ")
 }
 
 fn mark_of(worker: &v1::WorkerSummary) -> StatusMark {

@@ -19,6 +19,11 @@ pub struct Guide {
     pub text: String,
 }
 
+struct Section<'g> {
+    heading: &'g str,
+    text: String,
+}
+
 /// The best section of a guide for a query.
 pub struct Match<'g> {
     pub guide: &'g Guide,
@@ -97,12 +102,12 @@ impl Guides {
 
 impl Guide {
     pub fn title(&self) -> &str {
-        self.sections()[0].0
+        self.sections()[0].heading
     }
 
     fn find(&self, query: &[String]) -> Option<Match<'_>> {
         let sections = self.sections().into_iter().enumerate();
-        let ranked = sections.filter_map(|(number, (heading, text))| {
+        let ranked = sections.filter_map(|(number, Section { heading, text })| {
             let count = occurrences(query, &text);
             let relevance = match (number, occurrences(query, heading)) {
                 (0, 1..) => Relevance::Title,
@@ -120,17 +125,23 @@ impl Guide {
     }
 
     /// Each heading with the text below it, starting with the title.
-    fn sections(&self) -> Vec<(&str, String)> {
+    fn sections(&self) -> Vec<Section<'_>> {
         let mut lines = self.text.lines();
         let title = lines.next().unwrap_or_default().trim_start_matches("# ");
-        let mut sections = vec![(title, String::new())];
+        let mut sections = vec![Section {
+            heading: title,
+            text: String::new(),
+        }];
         let mut is_code = false;
         for line in lines {
             is_code ^= line.starts_with("```");
             if line.starts_with("##") && !is_code {
-                sections.push((line.trim_start_matches(['#', ' ']), String::new()));
-            } else if let Some((_, text)) = sections.last_mut() {
-                text.extend([line, "\n"]);
+                sections.push(Section {
+                    heading: line.trim_start_matches(['#', ' ']),
+                    text: String::new(),
+                });
+            } else if let Some(section) = sections.last_mut() {
+                section.text.extend([line, "\n"]);
             }
         }
         sections
@@ -146,18 +157,18 @@ fn occurrences(query: &[String], text: &str) -> usize {
 
 /// The words of a text without their English endings, so that `cache` finds "Caching".
 fn stems(text: &str) -> Vec<String> {
-    let words = text
-        .split(|c: char| !c.is_alphanumeric())
-        .filter(|word| !word.is_empty());
-    let stem = |word: String| {
-        let endings = ["ing", "ies", "es", "s", "e", "y"].into_iter();
-        let mut stems = endings.filter_map(|ending| word.strip_suffix(ending));
-        stems
-            .find(|stem| stem.len() >= 3)
-            .unwrap_or(&word)
-            .to_owned()
-    };
-    words.map(str::to_lowercase).map(stem).collect()
+    text.split(|c: char| !c.is_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .map(|word| stem(&word.to_lowercase()).to_owned())
+        .collect()
+}
+
+fn stem(word: &str) -> &str {
+    ["ing", "ies", "es", "s", "e", "y"]
+        .into_iter()
+        .filter_map(|ending| word.strip_suffix(ending))
+        .find(|stem| stem.len() >= 3)
+        .unwrap_or(word)
 }
 
 /// Removes the HTML comments that tell the tests how to run a page.

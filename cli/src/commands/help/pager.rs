@@ -12,8 +12,8 @@ pub fn show(text: &str) -> Result<(), std::io::Error> {
     }
     let pager = std::env::var("PAGER")
         .ok()
-        .filter(|pager| !pager.is_empty());
-    let pager = pager.unwrap_or_else(|| "less".to_owned());
+        .filter(|pager| !pager.is_empty())
+        .unwrap_or_else(|| "less".to_owned());
     let mut command = Command::new("/bin/sh");
     command.args(["-c", &pager]).stdin(Stdio::piped());
     if std::env::var_os("LESS").is_none() {

@@ -149,17 +149,13 @@ fn message_section(page: &mut Page, message: &MessageDescriptor) {
     }
 
     let rows = message.fields().map(|field| {
-        let oneof = if is_optional(&field) {
-            None
-        } else {
-            field.containing_oneof()
-        };
-        let oneof = oneof.map(|oneof| format!("Part of the oneof `{}`.", oneof.name()));
-        let description = join(
-            [sentence(&comment(&file, field.path()))]
-                .into_iter()
-                .chain(oneof),
-        );
+        let mut sentences = vec![sentence(&comment(&file, field.path()))];
+        if !is_optional(&field)
+            && let Some(oneof) = field.containing_oneof()
+        {
+            sentences.push(format!("Part of the oneof `{}`.", oneof.name()));
+        }
+        let description = join(sentences);
         [code_list([field.name()]), field_type(&field), description]
     });
     page.table(["Field", "Type", "Description"], rows);

@@ -119,12 +119,12 @@ fn section(page: &mut Page, dagmar: &Command, path: &[&str], level: usize) {
             .chain(aliases),
     ));
     let usage = command.clone().render_usage().to_string();
-    let usage: Vec<_> = usage
+    let lines: Vec<_> = usage
         .trim_start_matches("Usage:")
         .lines()
         .map(str::trim)
         .collect();
-    page.usage(&usage.join("\n"));
+    page.usage(&lines.join("\n"));
     let parent = find(dagmar, &path[..path.len() - 1]);
     let inherited = parent
         .get_arguments()
@@ -177,11 +177,13 @@ fn description(argument: &Arg) -> String {
     let help = argument
         .get_long_help()
         .or(argument.get_help())
-        .map(ToString::to_string);
-    let help = help.unwrap_or_default();
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let mut parts: Vec<_> = help.split("\n\n").map(sentence).collect();
     let mut add = |label: &str, values: String| {
-        parts.extend((!values.is_empty()).then(|| format!("{label}: {values}.")));
+        if !values.is_empty() {
+            parts.push(format!("{label}: {values}."));
+        }
     };
     if argument.get_action().takes_values() {
         let choices = argument.get_possible_values();

@@ -44,11 +44,13 @@ impl Page {
             return;
         }
 
-        let lines = [header.map(str::to_owned), ["---"; N].map(str::to_owned)].into_iter();
-        let lines = lines.chain(rows).map(|row| {
-            let cells: Vec<_> = columns.iter().map(|column| cell(&row[*column])).collect();
-            format!("| {} |", cells.join(" | "))
-        });
+        let lines = [header.map(str::to_owned), ["---"; N].map(str::to_owned)]
+            .into_iter()
+            .chain(rows)
+            .map(|row| {
+                let cells: Vec<_> = columns.iter().map(|column| cell(&row[*column])).collect();
+                format!("| {} |", cells.join(" | "))
+            });
         self.paragraph(&lines.collect::<Vec<_>>().join("\n"));
     }
 }
