@@ -124,11 +124,11 @@ impl Client {
         let runtime = runtime()?;
         let connection = runtime.block_on(open(addresses, credentials))?;
         if let Credentials::Certificate(path) = credentials {
-            let renewed = connection::renew_if_due(addresses, path, connection.clone());
-            let renewed = runtime.block_on(renewed);
-            if let Err(error) =
-                renewed.and_then(|()| MemberCertificate::save_addresses(path, addresses))
-            {
+            let renewal = connection::renew_if_due(addresses, path, connection.clone());
+            let updated = runtime
+                .block_on(renewal)
+                .and_then(|()| MemberCertificate::save_addresses(path, addresses));
+            if let Err(error) = updated {
                 tracing::warn!("cannot update the certificate file: {error}");
             }
         }
@@ -274,6 +274,13 @@ impl Client {
         })
     }
 
+    /// Waits for the next message of a response stream, without a time limit.
+    fn next_message<M>(&self, stream: &mut tonic::Streaming<M>) -> Result<Option<M>, Error> {
+        self.runtime
+            .block_on(stream.message())
+            .map_err(|status| self.target.to_error(&status))
+    }
+
     fn call_with_timeout<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
         &self,
         timeout: Duration,
@@ -284,8 +291,8 @@ impl Client {
         let send = send(service);
         let response = self
             .runtime
-            .block_on(async { tokio::time::timeout(timeout, send).await });
-        let response = response.map_err(|_| self.target.timeout_error(timeout))?;
+            .block_on(async { tokio::time::timeout(timeout, send).await })
+            .map_err(|_| self.target.timeout_error(timeout))?;
         response
             .map(tonic::Response::into_inner)
             .map_err(|status| self.target.to_error(&status))
@@ -304,7 +311,8 @@ impl CallTarget {
     /// Converts a status; a broken connection means that the server has gone.
     fn to_error(&self, status: &tonic::Status) -> Error {
         let error = from_status(status);
-        // A coordinator's disk may have failed while the others continue.
+        // A coordinator that has stopped, for example after a disk failure, counts as unreachable,
+        // so that the call can be retried on the others.
         let has_stopped =
             matches!(self.server, Server::Coordinator(..)) && error.code == Code::Interrupted;
         if !is_transport_error(status) && !has_stopped {
@@ -474,7 +482,7 @@ impl Client {
             }),
         };
 
-        // Planning reads the whole run log.
+        // The long time limit is for planning, which reads the whole run log.
         self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.retry_run(request).await)
     }
 }

@@ -27,7 +27,7 @@ const AUTHORITY_PREFIX: &str = "authority: ";
 /// A saved cluster.
 pub struct SavedContext {
     pub name: String,
-    /// None for a certificate to which the user has yet to add them.
+    /// None if the certificate file has no valid `address:` line.
     pub addresses: Option<AddressList>,
     pub credentials: Credentials,
     pub role: Option<Role>,
@@ -177,7 +177,9 @@ pub fn save_token(
         addresses.to_comma_separated(),
         token.expose()
     );
-    text.extend(authority.map(|hash| format!("\n{AUTHORITY_PREFIX}{hash}")));
+    if let Some(hash) = authority {
+        text += &format!("\n{AUTHORITY_PREFIX}{hash}");
+    }
     write_private_file(&file(&directory, name, TOKEN_EXTENSION), &text)?;
     remove_file(&file(&directory, name, CERTIFICATE_EXTENSION)).map(drop)
 }
@@ -210,7 +212,7 @@ pub fn saved_namespace(name: &str) -> Result<Namespace, Error> {
 /// Makes a context select `requested`, or else the first namespace in which its user has a role.
 pub fn set_namespace(name: &str, requested: Option<&Namespace>) -> Result<Namespace, Error> {
     let directory = prepare_directory(name)?;
-    // The question is what the context's own member can see.
+    // Use the saved credentials even if a token is given, since it may be another member's.
     let (addresses, credentials) = find_context(name)?.ok_or_else(|| not_found_error(name))?;
     let visible = Client::connect(&addresses, &credentials)?.namespaces()?;
     let namespace = match requested {
@@ -245,7 +247,8 @@ pub fn remove(name: &str) -> Result<(), Error> {
     let directory = prepare_directory(name)?;
     remove_file(&file(&directory, name, NAMESPACE_EXTENSION))?;
     let had_certificate = remove_file(&file(&directory, name, CERTIFICATE_EXTENSION))?;
-    if remove_file(&file(&directory, name, TOKEN_EXTENSION))? || had_certificate {
+    let had_token = remove_file(&file(&directory, name, TOKEN_EXTENSION))?;
+    if had_certificate || had_token {
         return Ok(());
     }
     Err(not_found_error(name))

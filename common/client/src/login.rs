@@ -122,7 +122,7 @@ impl LoginTarget {
     async fn save(&self, session: &v1::LoginSession) -> Result<(), Error> {
         let token = ApiToken::parse(&session.token).ok_or_else(malformed_error)?;
         if let Some(authority) = self.authority.clone() {
-            // The context must outlive the coordinator that the user has named.
+            // Learn the other coordinators, so that the context still works if this one is lost.
             let credentials = Credentials::PinnedToken {
                 token: token.clone(),
                 authority,

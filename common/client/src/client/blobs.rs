@@ -25,9 +25,10 @@ impl Client {
             .copied()
             .filter(|blob| !store.contains(*blob))
             .collect();
-        missing
-            .chunks(DIGESTS_PER_REQUEST)
-            .try_for_each(|batch| self.fetch(batch, store))
+        for batch in missing.chunks(DIGESTS_PER_REQUEST) {
+            self.fetch(batch, store)?;
+        }
+        Ok(())
     }
 
     fn fetch(&self, blobs: &[Digest], store: &BlobStore) -> Result<(), Error> {
@@ -38,8 +39,7 @@ impl Client {
         let get = |_| async move { service.get_blobs(request).await };
         let mut chunks = self.call_with_timeout(LOOKUP_TIMEOUT, get)?;
         let mut writer = store.writer()?;
-        let mut next = || self.runtime.block_on(chunks.message());
-        while let Some(chunk) = next().map_err(|status| self.target.to_error(&status))? {
+        while let Some(chunk) = self.next_message(&mut chunks)? {
             let (blob, bytes, is_last) = blob_chunk_from_wire(chunk).map_err(malformed_error)?;
             writer.append(blob, &bytes, is_last)?;
         }

@@ -31,16 +31,12 @@ impl Client {
         let mut service = ClusterServiceClient::new(self.connection());
         let request = v1::GetBackupRequest {};
         let mut chunks = self.call(|_| async move { service.get_backup(request).await })?;
-        loop {
-            match self.runtime.block_on(chunks.message()) {
-                Ok(Some(chunk)) => visit(&chunk.data).map_err(|error| {
-                    Error::new(Code::Storage, "cannot write the backup")
-                        .with_detail(error.to_string())
-                })?,
-                Ok(None) => return Ok(()),
-                Err(status) => return Err(self.target.to_error(&status)),
-            }
+        while let Some(chunk) = self.next_message(&mut chunks)? {
+            visit(&chunk.data).map_err(|error| {
+                Error::new(Code::Storage, "cannot write the backup").with_detail(error.to_string())
+            })?;
         }
+        Ok(())
     }
 
     pub fn transfer_leadership(&self, replica_id: u64) -> Result<(), Error> {

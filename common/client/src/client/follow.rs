@@ -94,7 +94,8 @@ impl Client {
                 },
                 response => return response,
             }
-            // A coordinator that is cut off from the others keeps its connections.
+            // Reconnect explicitly: a coordinator that is cut off from the others keeps its
+            // connections open, so every retry would go to it again.
             self.reconnect_to_leader();
         }
     }
@@ -123,10 +124,9 @@ impl Client {
 
         let (sender, receiver) = bounded(STREAM_BUFFER_MAX);
         let client = self.clone();
-        let pump = move || client.pump(&mut follower, stream, &sender);
         let spawned = std::thread::Builder::new()
             .name("follow".to_owned())
-            .spawn(pump);
+            .spawn(move || client.pump(&mut follower, stream, &sender));
         match spawned {
             Ok(_) => Ok(receiver),
             Err(error) => Err(Error::new(
@@ -175,10 +175,12 @@ impl Client {
         loop {
             let (error, is_disconnected) = match self.runtime.block_on(stream.message()) {
                 Ok(Some(message)) => {
-                    match follower.on_message(message).map(|item| sender.send(item)) {
-                        None | Some(Ok(())) => continue,
-                        Some(Err(_)) => return,
+                    if let Some(item) = follower.on_message(message)
+                        && sender.send(item).is_err()
+                    {
+                        return;
                     }
+                    continue;
                 }
                 Ok(None) if follower.is_complete() => return,
                 Ok(None) => (
@@ -203,8 +205,10 @@ impl Client {
             match reopened {
                 Ok(next) => stream = next,
                 Err(error) => {
-                    // The reader may have gone away.
-                    let _ = follower.on_error(error).map(|item| sender.send(item));
+                    if let Some(item) = follower.on_error(error) {
+                        // The reader may have gone away.
+                        let _ = sender.send(item);
+                    }
                     return;
                 }
             }

@@ -23,32 +23,29 @@ impl Client {
         let get = |_| async move { service.get_blobs(request).await };
         let mut chunks = self.call_with_timeout(ANALYSIS_TIMEOUT, get)?;
 
-        // No time limit: the coordinator verifies a large blob before it sends the first chunk.
-        let mut next = || {
-            self.runtime
-                .block_on(chunks.message())
-                .map_err(|error| self.target.to_error(&error))
-        };
-
         let to_error = |error| Error::storage("write to", dir, &error);
-        let receive = |blob: &Digest| {
+        let mut files = Vec::new();
+        for blob in blobs {
             let mut file = tempfile::tempfile_in(dir).map_err(to_error)?;
-            while let Some(chunk) = next()? {
+            // No time limit: the coordinator verifies a large blob before it sends the first chunk.
+            while let Some(chunk) = self.next_message(&mut chunks)? {
                 file.write_all(&chunk.data).map_err(to_error)?;
                 if chunk.is_last {
                     break;
                 }
             }
 
-            if file.rewind().and_then(|()| hash(&file)).map_err(to_error)? != *blob {
+            file.rewind().map_err(to_error)?;
+            if hash(&file).map_err(to_error)? != *blob {
                 return Err(Error::new(
                     Code::Damaged,
                     format!("blob {blob} was damaged in transit"),
                 )
                 .with_help("rerun the command"));
             }
-            file.rewind().map(|()| file).map_err(to_error)
-        };
-        blobs.iter().map(receive).collect()
+            file.rewind().map_err(to_error)?;
+            files.push(file);
+        }
+        Ok(files)
     }
 }

@@ -34,7 +34,7 @@ const CHUNKS_MAX: usize = 4;
 const BATCH_BYTES: u64 = 16 << 20;
 /// Each blob of a batch may hold a file descriptor.
 const BATCH_BLOBS_MAX: usize = 128;
-/// One sends while the coordinator commits the batch of the other.
+/// Sending threads. With two, one sends while the coordinator commits the other's batch.
 const SENDERS: usize = 2;
 /// Time limit of one stream. A broken connection is noticed much earlier.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
@@ -48,12 +48,11 @@ impl Client {
         write: WriteBlobs<'_>,
     ) -> Result<(), Error> {
         for _ in 0..ROUNDS_MAX {
-            let (failure, has_recent_deletions) = Default::default();
             let upload = Upload {
                 client: self,
                 on_progress,
-                failure,
-                has_recent_deletions,
+                failure: OnceLock::new(),
+                has_recent_deletions: AtomicBool::new(false),
             };
             let blobs = upload.run(write)?;
             if !upload.has_recent_deletions.into_inner() || self.find_missing(&blobs)?.is_empty() {
@@ -96,16 +95,7 @@ impl Upload<'_> {
         let (queue, batches) = crossbeam_channel::bounded::<Vec<Blob>>(0);
         let blobs = std::thread::scope(|scope| {
             for batches in vec![batches; SENDERS] {
-                scope.spawn(move || {
-                    for batch in batches.iter() {
-                        if self.failure.get().is_some() {
-                            continue;
-                        }
-                        if let Err(error) = self.send(batch) {
-                            self.failure.get_or_init(|| error);
-                        }
-                    }
-                });
+                scope.spawn(move || self.send_batches(&batches));
             }
 
             let mut sink = Batcher {
@@ -119,7 +109,20 @@ impl Upload<'_> {
             sink.flush()?;
             Ok::<_, Error>(sink.queried.into_iter().chain(sink.queued).collect())
         })?;
-        self.check().map(|()| blobs)
+        self.check()?;
+        Ok(blobs)
+    }
+
+    /// The loop of a sending thread. After a failure, it discards the remaining batches.
+    fn send_batches(&self, batches: &crossbeam_channel::Receiver<Vec<Blob>>) {
+        for batch in batches {
+            if self.failure.get().is_some() {
+                continue;
+            }
+            if let Err(error) = self.send(batch) {
+                self.failure.get_or_init(|| error);
+            }
+        }
     }
 
     fn check(&self) -> Result<(), Error> {
@@ -153,18 +156,12 @@ impl Upload<'_> {
             .iter()
             .flat_map(|blob| self.parts(blob, 0))
             .map(|part| {
-                part.map(
-                    |v1::BlobPart {
-                         digest,
-                         data,
-                         is_last,
-                         ..
-                     }| v1::BlobChunk {
-                        digest,
-                        data,
-                        is_last,
-                    },
-                )
+                let part = part?;
+                Ok(v1::BlobChunk {
+                    digest: part.digest,
+                    data: part.data,
+                    is_last: part.is_last,
+                })
             });
         self.stream(chunks, async |mut service, chunks| {
             service.put_blobs(chunks).await
@@ -255,9 +252,11 @@ impl Upload<'_> {
         });
 
         // A read error takes precedence, since it explains whatever the response is.
-        let response = read_error.map_or(response, Err)?;
+        if let Some(error) = read_error {
+            return Err(error);
+        }
         self.has_recent_deletions
-            .fetch_or(response.has_recent_deletions, Ordering::Relaxed);
+            .fetch_or(response?.has_recent_deletions, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -350,8 +349,8 @@ impl BlobSink for Batcher<'_> {
 
     fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
         let (digest, size) = hash_file(&file, path, |_| (self.upload.on_progress)(0))?;
-        self.put_hashed(digest, size, file, path)
-            .map(|()| (digest, size))
+        self.put_hashed(digest, size, file, path)?;
+        Ok((digest, size))
     }
 
     /// The coordinator verifies the hash.

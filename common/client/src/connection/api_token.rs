@@ -33,8 +33,8 @@ impl fmt::Debug for ApiToken {
 }
 
 impl ApiToken {
-    /// None for any other text. So the local token and join tokens are
-    /// never sent to a URL by mistake.
+    /// None unless the text is an API token, so that the local token and join tokens are never sent
+    /// to a URL by mistake.
     pub fn parse(text: &str) -> Option<ApiToken> {
         let text = text.trim();
         let [API_TOKEN_PREFIX, role, _, until, _] = text.splitn(5, '.').collect::<Vec<_>>()[..]

@@ -148,13 +148,14 @@ impl MemberCertificate {
 }
 
 pub(super) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, Error> {
-    let request = CertificateParams::default().serialize_request(key);
-    let request = request.map_err(|error| {
-        Error::new(
-            Code::Internal,
-            format!("cannot create a certificate signing request: {error}"),
-        )
-    })?;
+    let request = CertificateParams::default()
+        .serialize_request(key)
+        .map_err(|error| {
+            Error::new(
+                Code::Internal,
+                format!("cannot create a certificate signing request: {error}"),
+            )
+        })?;
     Ok(request.der().to_vec())
 }
 
@@ -162,8 +163,10 @@ impl CertificateClaims {
     /// `None` if the bytes are not an X.509 certificate.
     pub fn from_der(der: &[u8]) -> Option<CertificateClaims> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
-        let names = certificate.subject_alternative_name().ok().flatten();
-        let mut names = names.iter().flat_map(|names| &names.value.general_names);
+        let extension = certificate.subject_alternative_name().ok().flatten();
+        let mut names = extension
+            .iter()
+            .flat_map(|names| &names.value.general_names);
         let member = names.find_map(|name| match name {
             GeneralName::URI(uri) => MemberName::parse(uri),
             _ => None,

@@ -35,9 +35,13 @@ enum ChallengeOutcome {
 /// Verifies that a coordinator with this token is listening, and returns the resolved address.
 /// Otherwise fails within seconds, saying what is there instead.
 pub async fn verify_server(address: &Address, token: &LocalToken) -> Result<SocketAddr, Error> {
-    match timeout(CHALLENGE_TIMEOUT, send_challenge(address, token)).await {
-        Ok(Ok(ChallengeOutcome::Verified(resolved))) => Ok(resolved),
-        Ok(Ok(ChallengeOutcome::WrongToken)) => {
+    let outcome = timeout(CHALLENGE_TIMEOUT, send_challenge(address, token))
+        .await
+        .map_err(|_| unresponsive_error(address))?
+        .map_err(|error| connect_error(address, &error))?;
+    match outcome {
+        ChallengeOutcome::Verified(resolved) => Ok(resolved),
+        ChallengeOutcome::WrongToken => {
             let message = format!("the token does not match the server at {address}");
             Err(Error::new(Code::Forbidden, message)
                 .with_detail("the server may belong to another user, so the token was not sent")
@@ -47,13 +51,11 @@ pub async fn verify_server(address: &Address, token: &LocalToken) -> Result<Sock
                 )
                 .with_help("use the same port at both ends if you connect through a tunnel"))
         }
-        Ok(Ok(ChallengeOutcome::NotACoordinator)) => Err(Error::new(
+        ChallengeOutcome::NotACoordinator => Err(Error::new(
             Code::Unreachable,
             format!("the server at {address} is not a coordinator"),
         )
         .with_help("check the port in the first line of the coordinator's output")),
-        Ok(Err(error)) => Err(connect_error(address, &error)),
-        Err(_) => Err(unresponsive_error(address)),
     }
 }
 
@@ -87,16 +89,14 @@ async fn send_challenge(address: &Address, token: &LocalToken) -> io::Result<Cha
         "{PROOF_HEADER}: {}",
         token.proof(challenge.as_bytes(), resolved)
     );
-    Ok(
-        if response
-            .lines()
-            .any(|line| line.eq_ignore_ascii_case(&proof))
-        {
-            ChallengeOutcome::Verified(resolved)
-        } else {
-            ChallengeOutcome::WrongToken
-        },
-    )
+    let has_proof = response
+        .lines()
+        .any(|line| line.eq_ignore_ascii_case(&proof));
+    if has_proof {
+        Ok(ChallengeOutcome::Verified(resolved))
+    } else {
+        Ok(ChallengeOutcome::WrongToken)
+    }
 }
 
 #[cfg(test)]

@@ -21,7 +21,8 @@ pub async fn open(address: &Address) -> Result<TlsStream<TcpStream>, Error> {
     let name = ServerName::try_from(address.host.clone())
         .map_err(|_| Error::new(Code::Usage, format!("invalid host name in {address}")))?;
     let stream = tls::handshake(address, name, config()?, handshake_error).await?;
-    if stream.get_ref().1.alpn_protocol() != Some(HTTP2) {
+    let (_, session) = stream.get_ref();
+    if session.alpn_protocol() != Some(HTTP2) {
         return Err(no_http2_error(address));
     }
     Ok(stream)
@@ -41,10 +42,11 @@ fn config() -> Result<ClientConfig, Error> {
             .fold(error, |error, cause| error.with_detail(cause.to_string())));
     }
 
-    let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+    let mut config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|error| Error::new(Code::Internal, format!("cannot set up TLS: {error}")))?;
-    let mut config = config.with_root_certificates(roots).with_no_client_auth();
+        .map_err(|error| Error::new(Code::Internal, format!("cannot set up TLS: {error}")))?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     config.alpn_protocols = vec![HTTP2.to_vec()];
     Ok(config)
 }
@@ -84,7 +86,8 @@ fn no_http2_error(address: &Address) -> Error {
         .with_help("enable HTTP/2 in the proxy; for nginx: listen 443 ssl http2")
 }
 
-/// Explains a response that is not a coordinator's: those have the HTTP status 200, even for errors.
+/// Explains an error response from a proxy. None for the HTTP status 200, which a coordinator uses
+/// even for errors.
 pub fn proxy_error(address: &Address, status: StatusCode) -> Option<Error> {
     let error = |code| {
         Error::new(

@@ -30,17 +30,19 @@ impl JoinToken {
     /// None if the text is another kind of token.
     pub fn parse(text: &str) -> Option<Result<JoinToken, Error>> {
         let text = text.trim();
-        text.starts_with(PREFIX).then(|| {
-            let parts: Vec<&str> = text.split('.').collect();
-            if parts.len() != PARTS || parts.iter().any(|part| part.is_empty()) {
-                return Err(Error::new(Code::Forbidden, "the token is incomplete")
-                    .with_help("copy the whole line that `dagmar token create` printed"));
-            }
-            Ok(JoinToken {
-                text: text.to_owned(),
-                authority_hash: parts[1].to_owned(),
-            })
-        })
+        if !text.starts_with(PREFIX) {
+            return None;
+        }
+        let parts: Vec<&str> = text.split('.').collect();
+        if parts.len() != PARTS || parts.iter().any(|part| part.is_empty()) {
+            let error = Error::new(Code::Forbidden, "the token is incomplete")
+                .with_help("copy the whole line that `dagmar token create` printed");
+            return Some(Err(error));
+        }
+        Some(Ok(JoinToken {
+            text: text.to_owned(),
+            authority_hash: parts[1].to_owned(),
+        }))
     }
 
     pub fn hash(&self) -> Digest {
@@ -85,10 +87,13 @@ pub async fn join(
         token: token.text.clone(),
         signing_request: signing_request(&key.0)?,
     };
-    let signed = AccessServiceClient::new(connection).join(request).await;
-    let signed = signed.map_err(|status| from_status(&status))?.into_inner();
-    let signed = [&*signed.certificate, &*signed.ca_certificate];
-    MemberCertificate::write(path, addresses, signed, &key.0.serialize_pem())
+    let signed = AccessServiceClient::new(connection)
+        .join(request)
+        .await
+        .map_err(|status| from_status(&status))?
+        .into_inner();
+    let chain = [&*signed.certificate, &*signed.ca_certificate];
+    MemberCertificate::write(path, addresses, chain, &key.0.serialize_pem())
 }
 
 /// Renews the certificate at `path` if it is due, keeping its key.
@@ -106,8 +111,9 @@ pub async fn renew_if_due(
     };
     let signed = AccessServiceClient::new(connection)
         .renew_certificate(request)
-        .await;
-    let signed = signed.map_err(|status| from_status(&status))?.into_inner();
+        .await
+        .map_err(|status| from_status(&status))?
+        .into_inner();
     current.replace(
         path,
         addresses,

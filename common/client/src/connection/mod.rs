@@ -214,19 +214,22 @@ pub async fn discover_members(
 
     // A single coordinator lists no members.
     let members = result.map_or_else(|_| Vec::new(), |response| response.into_inner().members);
-    let is_usable =
-        |address: &Address| address.is_loopback() || !matches!(credentials, Credentials::Token(_));
-    let address = |member: &v1::Coordinator| {
-        Address::parse(&member.address)
-            .ok()
-            .filter(|address| is_usable(address))
-    };
+    addresses.extend(
+        members
+            .iter()
+            .filter_map(|member| usable_address(member, credentials)),
+    );
+    let leader = members.iter().find(|member| member.is_leader)?;
+    usable_address(leader, credentials)
+}
 
-    addresses.extend(members.iter().filter_map(address));
-    members
-        .iter()
-        .find(|member| member.is_leader)
-        .and_then(address)
+/// None if the credentials must not be sent to the member: a local token travels in plain text.
+fn usable_address(member: &v1::Coordinator, credentials: &Credentials) -> Option<Address> {
+    let address = Address::parse(&member.address).ok()?;
+    if matches!(credentials, Credentials::Token(_)) && !address.is_loopback() {
+        return None;
+    }
+    Some(address)
 }
 
 /// Races the addresses with staggered starts, so that one that hangs does not block the others.
@@ -264,11 +267,10 @@ async fn open(address: &Address, transport: &Transport) -> Result<Box<dyn Stream
     match transport {
         Transport::Loopback(token) => {
             let resolved = challenge::verify_server(address, token).await?;
-            let stream = TcpStream::connect(resolved).await;
-            let stream = stream.and_then(|stream| stream.set_nodelay(true).map(|()| stream));
-            Ok(Box::new(
-                stream.map_err(|error| connect_error(address, &error))?,
-            ))
+            let to_error = |error| connect_error(address, &error);
+            let stream = TcpStream::connect(resolved).await.map_err(to_error)?;
+            stream.set_nodelay(true).map_err(to_error)?;
+            Ok(Box::new(stream))
         }
         Transport::MutualTls(path) => {
             let certificate = MemberCertificate::read(path)?;
@@ -323,9 +325,9 @@ fn endpoint(address: &Address) -> Result<Endpoint, Error> {
         scheme: Scheme::Direct,
         ..address.clone()
     };
-    let endpoint = Endpoint::from_shared(format!("http://{direct}"));
-    let endpoint = endpoint.and_then(|endpoint| endpoint.user_agent(USER_AGENT));
-    let mut endpoint = endpoint.map_err(|error| transport_error(address, &error))?;
+    let mut endpoint = Endpoint::from_shared(format!("http://{direct}"))
+        .and_then(|endpoint| endpoint.user_agent(USER_AGENT))
+        .map_err(|error| transport_error(address, &error))?;
     if address.scheme == Scheme::Https {
         // Proxies route by the scheme and the authority of a request.
         let origin = address.to_string().parse::<Uri>();
@@ -358,8 +360,8 @@ fn connect_error(address: &Address, cause: &io::Error) -> Error {
     let error = Error::new(
         Code::Unreachable,
         format!("cannot connect to a coordinator at {address}"),
-    );
-    let error = error.with_detail(describe_io_error(cause));
+    )
+    .with_detail(describe_io_error(cause));
     if address.scheme == Scheme::Https {
         error.with_help("check the URL, and that its server is running")
     } else if address.is_loopback() {

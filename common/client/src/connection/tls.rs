@@ -31,7 +31,7 @@ use super::certificate::clock_skew_error;
 use super::{Address, MemberCertificate, connect_error, read_text, unresponsive_error};
 
 /// The name in every coordinator's certificate. A fixed name suffices because a cluster's CA issues
-/// it to nobody else, and addresses change.
+/// it only to coordinators, and addresses change.
 pub const SERVER_NAME: &str = "coordinator.dagmar";
 
 /// The ALPN name of HTTP/2, which gRPC requires.
@@ -87,18 +87,16 @@ pub fn config(
     };
     let unusable =
         |error: TlsError| Error::new(Code::Damaged, format!("invalid certificate: {error}"));
-    let config = ClientConfig::builder_with_provider(provider);
-    let config = config
+    let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(unusable)?;
-    let config = config
+        .map_err(unusable)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match certificate {
-        Some(MemberCertificate { chain, key, .. }) => {
-            config.with_client_auth_cert(chain, key).map_err(unusable)?
-        }
-        None => config.with_no_client_auth(),
+        Some(MemberCertificate { chain, key, .. }) => builder
+            .with_client_auth_cert(chain, key)
+            .map_err(unusable)?,
+        None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![HTTP2.to_vec()];
     Ok(config)
@@ -119,14 +117,11 @@ pub async fn handshake(
     config: ClientConfig,
     explain: fn(&Address, &io::Error) -> Error,
 ) -> Result<TlsStream<TcpStream>, Error> {
-    let connected = timeout(
-        CONNECT_TIMEOUT,
-        TcpStream::connect((&*address.host, address.port)),
-    );
-    let connected = connected
+    let connecting = TcpStream::connect((&*address.host, address.port));
+    let stream = timeout(CONNECT_TIMEOUT, connecting)
         .await
-        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    let stream = connected.map_err(|error| connect_error(address, &error))?;
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        .map_err(|error| connect_error(address, &error))?;
 
     // Otherwise each small message waits for the previous one to be acknowledged.
     stream
@@ -218,10 +213,9 @@ impl ServerCertVerifier for Verifier {
             return Err(CertificateError::UnknownIssuer.into());
         }
         let verifier =
-            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
-        let verifier = verifier
-            .build()
-            .map_err(|error| TlsError::General(error.to_string()))?;
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
+                .build()
+                .map_err(|error| TlsError::General(error.to_string()))?;
         let verify = |name: &ServerName<'_>| {
             let verify_at =
                 |time| verifier.verify_server_cert(certificate, intermediates, name, ocsp, time);

@@ -51,7 +51,7 @@ impl LocalToken {
             return LocalToken::read(&path);
         }
 
-        // Without a coordinator, a token would not help.
+        // If nothing is listening, report that instead of the missing token.
         TcpStream::connect((&*address.host, address.port))
             .map_err(|error| connect_error(address, &error))?;
         Err(Error::new(Code::Forbidden, format!("no token found for {address}"))
@@ -147,12 +147,14 @@ pub fn token_file(port: u16) -> Result<PathBuf, Error> {
 /// The private directory of this user for sockets and tokens.
 pub fn runtime_directory() -> Result<PathBuf, Error> {
     let uid = rustix::process::geteuid().as_raw();
-    let configured = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let configured = configured
+    let configured = std::env::var_os("XDG_RUNTIME_DIR")
+        .map(PathBuf::from)
         .filter(|dir| dir.is_absolute() && dir.is_dir())
         .map(|dir| dir.join("dagmar"));
     // A runtime directory that is not writable is skipped.
-    if let Some(dir) = configured.filter(|dir| make_private(dir, uid).is_ok()) {
+    if let Some(dir) = configured
+        && make_private(&dir, uid).is_ok()
+    {
         return Ok(dir);
     }
     let dir = PathBuf::from(format!("/tmp/dagmar-{uid}"));
