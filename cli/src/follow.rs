@@ -1,5 +1,7 @@
 //! Shows a run on the terminal until it ends, and reports its result.
 
+mod end_report;
+
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
@@ -10,29 +12,28 @@ use dagmar_api::{
     Cancellation, CompletedRun, ForegroundRun, RunService, StartMode, StartedRun, check_has_ended,
     new_request_id,
 };
-use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
-use dagmar_common::record::{RunState, RunStatus, RunSummary};
+use dagmar_common::record::{RunState, RunStatus};
 use dagmar_daemon::clock;
 use dagmar_proto::v1::RunPlan;
-use dagmar_runs::step_trace;
 use dagmar_standalone::signals;
 use serde_json::json;
 
+use self::end_report::report_end;
+pub use self::end_report::{report, retry_hint};
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::{OutputFormat, VerbosityArguments};
-use crate::render::cache_report::CacheReport;
 use crate::render::failed_items::FailedItems;
 use crate::render::failure_report::Failures;
 use crate::render::live_writer::{self, LiveWriter, RedrawMode};
 use crate::render::progress::ProgressView;
 use crate::render::step_output::{OutputPrinter, OutputStyle};
-use crate::render::unstored_files::UnstoredFiles;
 use crate::render::{self, Screen, events, progress};
-use crate::session::{RunTarget, Session, print_line, print_lines};
+use crate::session::{Session, print_line, print_lines};
 use crate::terminal;
 
 /// Minimum time between two redraws.
@@ -441,141 +442,6 @@ fn stop(
         Err(error) if error.code == Code::RunEnded => Ok(()),
         other => other,
     }
-}
-
-/// Prints the result of a run, its failures, and suggested next commands.
-pub fn report(
-    session: &Session,
-    completion: CompletedRun,
-    options: FollowOptions<'_>,
-) -> CommandResult {
-    report_end(session, completion, options, false)
-}
-
-/// If failed items were listed as they failed, the report details one for each step instead of
-/// repeating the list.
-fn report_end(
-    session: &Session,
-    completion: CompletedRun,
-    options: FollowOptions<'_>,
-    has_listed_failures: bool,
-) -> CommandResult {
-    let summary = &completion.summary;
-    let run = &summary.run_id;
-
-    // A write error is handled last, so that a closed stdout cannot hide that the run has failed.
-    let printed = print_result(session, summary, options);
-    if options.verbosity != Verbosity::Quiet {
-        print_advice(session, &completion, has_listed_failures)?;
-    }
-
-    let exit = Exit::from_run_status(summary.status);
-    let has_default_options = options == FollowOptions::new(options.verbosity);
-    if exit == Exit::Success && completion.has_output && has_default_options {
-        session.hint(&format!("  logs   dagmar logs {run}"));
-    }
-    for warning in &completion.warnings {
-        session.notices().warn(warning);
-    }
-
-    if options.format == OutputFormat::Json {
-        session.print_run_log(&RunTarget::run(run.clone()))?;
-    }
-    match printed {
-        Err(error) if exit == Exit::Success => Err(error.into()),
-        _ => Ok(exit),
-    }
-}
-
-fn print_result(
-    session: &Session,
-    summary: &RunSummary,
-    options: FollowOptions<'_>,
-) -> std::io::Result<()> {
-    if !options.has_result {
-        return Ok(());
-    }
-
-    let run = &summary.run_id;
-    let is_quiet = options.verbosity == Verbosity::Quiet;
-    match options.format {
-        OutputFormat::Table if is_quiet => print_line(run),
-        OutputFormat::Table => {
-            let end = progress::end_line(summary, &session.out);
-            print_lines(std::iter::once(end).chain(result_line(session, run)))
-        }
-        OutputFormat::Json if is_quiet => Ok(()),
-        OutputFormat::Json => {
-            session.hint(&progress::end_line(summary, &session.err));
-            Ok(())
-        }
-    }
-}
-
-/// Prints cache lookups, files that were not stored and failures, with the commands to run next.
-fn print_advice(
-    session: &Session,
-    completion: &CompletedRun,
-    has_listed_failures: bool,
-) -> Result<(), Error> {
-    let summary = &completion.summary;
-    let run = &summary.run_id;
-
-    let mut failures = Failures::default();
-    let mut unstored = UnstoredFiles::default();
-    let mut cache = CacheReport::of(summary);
-    if summary.counts.failed > 0 || !completion.ran_in_place || completion.may_use_cache {
-        for entry in session.service.run_log(run)?.entries {
-            let entry = entry?;
-            failures.push(&entry);
-            unstored.push(&entry);
-            cache.push(&entry);
-        }
-    }
-
-    let retry = retry_hint(run, summary.status, failures.first_unknown_step());
-    if has_listed_failures {
-        failures.keep_first_items();
-    }
-    let failure_lines = failures.lines(run.as_str(), &session.err);
-    let has_failures = !failure_lines.is_empty();
-
-    // A trace that cannot be downloaded only makes the advice less specific.
-    let mut lines = cache.lines(run, |blob| {
-        step_trace::download(&*session.service, blob).ok()
-    });
-    lines.extend(unstored.lines());
-    lines.extend(failure_lines);
-    if has_failures {
-        lines.push(format!("  show   dagmar show {run}"));
-    }
-    lines.extend(retry);
-    for line in lines {
-        session.hint(&line);
-    }
-    Ok(())
-}
-
-/// The value that the run has returned. An unreadable run log gives None rather than an error, so
-/// that the exit code still reports how the run ended.
-fn result_line(session: &Session, run: &RunId) -> Option<String> {
-    let run_log = session.service.run_log(run).ok()?;
-    render::runs::result(&run_log.record, &run_log.graph).map(|result| format!("  result {result}"))
-}
-
-/// The command that retries a failed run. `unknown_step` is a step that may have run, and runs
-/// again only if it is named.
-pub fn retry_hint(run: &RunId, status: RunStatus, unknown_step: Option<String>) -> Option<String> {
-    if status != RunStatus::Failed {
-        return None;
-    }
-    Some(match unknown_step {
-        None => format!("  retry  dagmar retry {run}"),
-        Some(step) => {
-            let step = shell_quote(&step);
-            format!("  retry  dagmar retry {run} --step {step}    the step may already have run")
-        }
-    })
 }
 
 fn timeout_error(run: &RunId) -> Error {

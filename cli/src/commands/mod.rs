@@ -1,6 +1,5 @@
 //! The commands: one module for each, with its arguments.
 
-mod access;
 mod approve;
 mod audit;
 mod backfill;
@@ -9,6 +8,7 @@ mod catalog;
 mod cluster;
 mod compile;
 mod completion;
+mod context;
 mod convert;
 mod deploy;
 mod detached;
@@ -184,7 +184,7 @@ pub enum Command {
     /// List the members of a cluster and change their roles
     Member(member::MemberArguments),
     /// Join clusters and manage the saved contexts for --on
-    Context(access::ContextArguments),
+    Context(context::ContextArguments),
     /// Sign in to a cluster with single sign-on
     Login(login::LoginArguments),
 
@@ -298,7 +298,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         Command::Cluster(arguments) => cluster::execute(session, on, token_file, &arguments.action),
         Command::Token(arguments) => token::execute(session, on, token_file, &arguments.action),
         Command::Member(arguments) => member::execute(session, on, token_file, &arguments.action),
-        Command::Context(arguments) => access::context(session, token_file, &arguments.action),
+        Command::Context(arguments) => context::execute(session, token_file, &arguments.action),
         Command::Login(arguments) => login::execute(session, arguments, on),
         Command::Help(arguments) => help::execute(session, arguments),
         Command::Doctor(arguments) => {

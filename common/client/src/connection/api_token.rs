@@ -7,7 +7,7 @@ use dagmar_common::member::Role;
 use dagmar_common::time::WallTime;
 use tonic::codegen::http::HeaderValue;
 
-use super::token::bearer_header;
+use super::local_token::bearer_header;
 use super::{Address, TOKEN_VARIABLE};
 
 /// The prefix of API tokens.

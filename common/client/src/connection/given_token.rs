@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use dagmar_common::error::{Code, Error};
 
 use super::api_token::CREATE_HELP;
-use super::token::read_text;
+use super::local_token::read_text;
 use super::{API_TOKEN_PREFIX, Address, ApiToken, JoinToken, LocalToken};
 
 pub const TOKEN_VARIABLE: &str = "DAGMAR_TOKEN";

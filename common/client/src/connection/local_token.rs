@@ -1,17 +1,16 @@
-//! Tokens: the secret that every call carries, and the files in which clients find it.
+//! The token of callers on a coordinator's own machine, and the files in which they find it.
 
 use std::fmt;
 use std::fs::File;
 use std::io::Read;
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::hmac;
 use dagmar_common::error::{Code, Error};
 use tonic::codegen::http::HeaderValue;
 
-use super::{Address, TOKEN_FILE_VARIABLE, connect_error};
+use super::{Address, TOKEN_FILE_VARIABLE, connect_error, runtime_directory};
 
 /// The size limit of a token file.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
@@ -142,48 +141,6 @@ pub(crate) fn read_text(path: &Path) -> Result<String, Error> {
 /// Where a coordinator on this machine writes its token for its user's other processes.
 pub fn token_file(port: u16) -> Result<PathBuf, Error> {
     Ok(runtime_directory()?.join(format!("{port}.token")))
-}
-
-/// The private directory of this user for sockets and tokens.
-pub fn runtime_directory() -> Result<PathBuf, Error> {
-    let uid = rustix::process::geteuid().as_raw();
-    let configured = std::env::var_os("XDG_RUNTIME_DIR")
-        .map(PathBuf::from)
-        .filter(|dir| dir.is_absolute() && dir.is_dir())
-        .map(|dir| dir.join("dagmar"));
-    // A runtime directory that is not writable is skipped.
-    if let Some(dir) = configured
-        && make_private(&dir, uid).is_ok()
-    {
-        return Ok(dir);
-    }
-    let dir = PathBuf::from(format!("/tmp/dagmar-{uid}"));
-    make_private(&dir, uid)?;
-    Ok(dir)
-}
-
-/// Creates a private directory, or checks that an existing one is private and ours.
-fn make_private(dir: &Path, uid: u32) -> Result<(), Error> {
-    match std::fs::DirBuilder::new().mode(0o700).create(dir) {
-        Ok(()) => return Ok(()),
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(Error::storage("create", dir, &error)),
-    }
-
-    let metadata =
-        std::fs::symlink_metadata(dir).map_err(|e| Error::storage("inspect", dir, &e))?;
-    if metadata.is_dir() && metadata.uid() == uid && metadata.mode() & 0o077 == 0 {
-        return Ok(());
-    }
-
-    let name = dir.display();
-    Err(Error::new(
-        Code::Forbidden,
-        format!("{name} is not a private directory of this user"),
-    )
-    .with_detail("other users could replace the sockets and tokens in it")
-    .with_help("set XDG_RUNTIME_DIR to a private directory of this user")
-    .with_help(format!("chmod 700 {name}    if you own the directory")))
 }
 
 #[cfg(test)]

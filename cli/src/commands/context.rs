@@ -48,7 +48,7 @@ pub enum ContextAction {
     },
 }
 
-pub fn context(
+pub fn execute(
     session: &BaseSession,
     token_file: Option<&Path>,
     action: &ContextAction,

@@ -1,4 +1,5 @@
-//! Streams of a run's changes and output, which resume after a coordinator becomes unreachable.
+//! What happens while a coordinator is unreachable: calls are retried with a backoff, and the
+//! streams of a run's changes and output resume where they broke off.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

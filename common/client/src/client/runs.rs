@@ -1,0 +1,464 @@
+//! Calls about runs: `RunService` and `RunAccess` over gRPC.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crossbeam_channel::Receiver;
+use dagmar_api::artifacts::{ArtifactChunks, ArtifactPages};
+use dagmar_api::{
+    ApprovalRequest, Cancellation, JsonChunks, LocalWorker, MetricPages, ReproduceRequest,
+    ReproducedCode, ResultReuse, RetryRequest, RetrySource, RunAccess, RunLog, RunService,
+    StartMode, StartedRun, SubmitRequest,
+};
+use dagmar_common::context::Submitter;
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, RequestId, RunId};
+use dagmar_common::record::Submission;
+use dagmar_common::record::eta::Eta;
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
+use dagmar_common::record::timeline::{Timeline, TimelineQuery};
+use dagmar_common::record::watch::{
+    Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
+};
+use dagmar_common::step_path::{format_step_path, to_dot_path};
+use dagmar_proto::convert::{MalformedMessage, request_id_bytes, submit_request};
+use dagmar_proto::v1;
+use dagmar_storage::upload::{OnProgress, WriteBlobs};
+
+use super::reconnect::{ChangeStream, OutputStream};
+use super::{Client, REMOVAL_TIMEOUT, RESPONSE_BYTES_MAX, SUBMIT_TIMEOUT, Server, malformed_error};
+
+impl Client {
+    fn send_cancel(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        reason: &Cancellation,
+        skip_finalizers: bool,
+    ) -> Result<(), Error> {
+        let request = v1::CancelRunRequest {
+            request_id: request_id_bytes(request),
+            run_id: run.as_str().to_owned(),
+            reason: reason.comment.clone(),
+            skip_finalizers,
+        };
+        // Safe to retry: the coordinator recognizes the request id.
+        self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
+            rpc.cancel_run(request).await
+        })
+        .map(drop)
+    }
+
+    fn call_retry(
+        &self,
+        request: RetryRequest,
+        dry_run: bool,
+    ) -> Result<v1::RetryRunResponse, Error> {
+        let RetryRequest {
+            request,
+            run,
+            selection,
+            mark,
+            source,
+            keep_successful,
+            ..
+        } = request;
+        let request = v1::RetryRunRequest {
+            request_id: request_id_bytes(request),
+            run_id: run.to_string(),
+            steps: selection
+                .named()
+                .into_iter()
+                .flatten()
+                .map(|step| format_step_path(step))
+                .collect(),
+            all_failed: selection == RetrySelection::AllFailed,
+            latest: matches!(source, RetrySource::Latest(_)),
+            original: matches!(source, RetrySource::Original),
+            current: match source {
+                RetrySource::Current(submission) => {
+                    Some(self.upload_if_large(submit_request(*submission))?)
+                }
+                RetrySource::Recorded | RetrySource::Original | RetrySource::Latest(_) => None,
+            },
+            keep_successful,
+            dry_run,
+            mark_succeeded: mark.map(|mark| v1::MarkSucceeded {
+                steps: mark
+                    .steps
+                    .iter()
+                    .map(|step| format_step_path(step))
+                    .collect(),
+                outputs: mark.outputs.into_iter().collect(),
+                reason: mark.reason,
+            }),
+        };
+
+        // The long time limit is for planning, which reads the whole run log.
+        self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.retry_run(request).await)
+    }
+}
+
+impl RunService for Client {
+    fn submit(&self, request: SubmitRequest) -> Result<StartedRun, Error> {
+        let mut message = submit_request(request.submission);
+        match &request.reuse {
+            Some(ResultReuse::ValidResults(run)) => message.use_cached_run_id = run.to_string(),
+            Some(ResultReuse::Transferred(steps)) => message.transferred = Some(steps.into()),
+            None => {}
+        }
+
+        let message = self.upload_if_large(message)?;
+        // The coordinator recognizes the request id, so a retry creates no second run.
+        let v1::SubmitRunResponse {
+            run_id,
+            warnings,
+            plan,
+        } = self.call_idempotent(SUBMIT_TIMEOUT, message, async |mut rpc, request| {
+            rpc.submit_run(request).await
+        })?;
+        Ok(StartedRun {
+            run: RunId::new(&run_id),
+            plan,
+            warnings,
+            foreground: None,
+        })
+    }
+
+    fn resume(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        _mode: StartMode,
+    ) -> Result<StartedRun, Error> {
+        let request = v1::ResumeRunRequest {
+            request_id: request_id_bytes(request),
+            run_id: run.to_string(),
+        };
+        self.call(async |mut rpc| rpc.resume_run(request).await)?;
+        Ok(StartedRun::detached(run.clone()))
+    }
+
+    fn retry(&self, request: RetryRequest, _mode: StartMode) -> Result<StartedRun, Error> {
+        let run = request.run.clone();
+        let v1::RetryRunResponse { plan, warnings } = self.call_retry(request, false)?;
+        Ok(StartedRun {
+            run,
+            plan,
+            warnings,
+            foreground: None,
+        })
+    }
+
+    fn reproduce(&self, request: ReproduceRequest, _mode: StartMode) -> Result<StartedRun, Error> {
+        let (run_non_idempotent, changes, recorded_inputs) = match request.code {
+            ReproducedCode::Recorded {
+                runs_non_idempotent,
+            } => (runs_non_idempotent, None, Vec::new()),
+            ReproducedCode::Changed {
+                submission,
+                recorded_inputs,
+            } => (
+                false,
+                Some(self.upload_if_large(submit_request(*submission))?),
+                recorded_inputs,
+            ),
+        };
+
+        let request = v1::ReproduceRunRequest {
+            run_non_idempotent,
+            changes,
+            recorded_inputs,
+            overwrite: request.overwrite,
+            request_id: request_id_bytes(request.request),
+            original_run_id: request.original.to_string(),
+            run_id: request.run.to_string(),
+            run_id_generated: request.is_id_generated,
+        };
+        let v1::ReproduceRunResponse { run_id, warnings } =
+            self.call_idempotent(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
+                rpc.reproduce_run(request).await
+            })?;
+        Ok(StartedRun {
+            warnings,
+            ..StartedRun::detached(RunId::new(&run_id))
+        })
+    }
+
+    fn reproduction_report(&self, run: &RunId) -> Result<v1::GetReproductionReportResponse, Error> {
+        let request = v1::GetReproductionReportRequest {
+            run_id: run.to_string(),
+        };
+        self.analyze(request, async |mut rpc, request| {
+            rpc.get_reproduction_report(request).await
+        })
+    }
+
+    fn plan_run(
+        &self,
+        submission: Submission,
+        use_cached: Option<RunId>,
+    ) -> Result<v1::RunPlan, Error> {
+        let use_cached_run_id = use_cached.map(|run| run.to_string()).unwrap_or_default();
+        let submission = v1::SubmitRunRequest {
+            use_cached_run_id,
+            ..submit_request(submission)
+        };
+        let request = v1::PlanRunRequest {
+            submission: Some(self.upload_if_large(submission)?),
+        };
+        let response =
+            self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.plan_run(request).await)?;
+        Ok(response.plan.unwrap_or_default())
+    }
+
+    fn plan_retry(&self, request: RetryRequest) -> Result<v1::RunPlan, Error> {
+        Ok(self.call_retry(request, true)?.plan.unwrap_or_default())
+    }
+
+    fn caller(&self) -> Result<Submitter, Error> {
+        let request = v1::GetCallerRequest {};
+        let caller = self.call(async |mut rpc| rpc.get_caller(request).await)?;
+        Ok(Submitter {
+            name: caller.name,
+            role: caller.role,
+        })
+    }
+
+    fn resolve(&self, reference: &str) -> Result<RunId, Error> {
+        let response = self.call_with_retries(1, || {
+            let request = v1::ResolveRunRequest {
+                reference: reference.to_owned(),
+            };
+            self.call(async |mut rpc| rpc.resolve_run(request).await)
+        })?;
+        dagmar_common::ids::check_run_id(&response.run_id)
+    }
+
+    fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error> {
+        let request = v1::EstimateEndTimeRequest {
+            run_id: run.to_string(),
+        };
+        self.call(async |mut rpc| rpc.estimate_end_time(request).await)
+            .map(Into::into)
+    }
+
+    fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error> {
+        let stream = self.analyze(request, async |mut rpc, request| {
+            rpc.get_run_log(request).await
+        })?;
+        Ok(Box::new(self.messages(stream).map(|chunk| Ok(chunk?.json))))
+    }
+
+    fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error> {
+        self.analyze(request, async |mut rpc, request| {
+            rpc.diff_runs(request).await
+        })
+    }
+
+    fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error> {
+        let stream = self.analyze(request, async |mut rpc, request| {
+            rpc.list_artifacts(request).await
+        })?;
+        Ok(Box::new(self.messages(stream)))
+    }
+
+    fn artifact(&self, selector: v1::ArtifactSelector) -> Result<v1::Artifact, Error> {
+        let request = v1::GetArtifactRequest {
+            selector: Some(selector),
+        };
+        let response = self.analyze(request, async |mut rpc, request| {
+            rpc.get_artifact(request).await
+        })?;
+        response
+            .artifact
+            .ok_or_else(|| malformed_error(MalformedMessage("artifact")))
+    }
+
+    fn read_artifact(&self, request: v1::ReadArtifactRequest) -> Result<ArtifactChunks, Error> {
+        let stream = self.analyze(request, async |mut rpc, request| {
+            rpc.read_artifact(request).await
+        })?;
+        Ok(Box::new(self.messages(stream)))
+    }
+
+    fn open_blobs(&self, blobs: &[Digest], spool_dir: &Path) -> Result<Vec<std::fs::File>, Error> {
+        self.spool(blobs, spool_dir)
+    }
+
+    fn step(&self, request: v1::GetStepRequest) -> Result<v1::GetStepResponse, Error> {
+        self.analyze(request, async |_, request| {
+            let rpc = v1::step_service_client::StepServiceClient::new(self.connection());
+            rpc.max_decoding_message_size(RESPONSE_BYTES_MAX)
+                .get_step(request)
+                .await
+        })
+    }
+
+    fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
+        self.analyze(request, async |mut rpc, request| {
+            rpc.get_lineage(request).await
+        })
+    }
+
+    fn download_blobs(
+        &self,
+        blobs: &[Digest],
+        into: &dagmar_storage::BlobStore,
+    ) -> Result<(), Error> {
+        self.fetch_missing(blobs, into)
+    }
+
+    fn remove(&self, request: v1::RemoveRunsRequest) -> Result<v1::RemoveRunsResponse, Error> {
+        self.call_with_timeout(REMOVAL_TIMEOUT, async |mut rpc| {
+            rpc.remove_runs(request).await
+        })
+    }
+
+    fn collect_garbage(
+        &self,
+        request: v1::CollectGarbageRequest,
+    ) -> Result<v1::CollectGarbageResponse, Error> {
+        self.call_with_timeout(REMOVAL_TIMEOUT, async |mut rpc| {
+            rpc.collect_garbage(request).await
+        })
+    }
+
+    fn local_worker(&self) -> Option<&dyn LocalWorker> {
+        None
+    }
+
+    fn upload(&self, on_progress: OnProgress<'_>, write: WriteBlobs<'_>) -> Result<(), Error> {
+        self.upload_in_rounds(on_progress, write)
+    }
+
+    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
+        let request = v1::ListRunsRequest::from(query);
+        let page = self.call_with_retries(1, || {
+            let request = request.clone();
+            self.call(async |mut rpc| rpc.list_runs(request).await)
+        })?;
+        page.try_into().map_err(malformed_error)
+    }
+}
+
+impl RunAccess for Client {
+    fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
+        self.read_run_log(run)
+    }
+
+    fn timeline(&self, run: &RunId, query: &TimelineQuery) -> Result<Timeline, Error> {
+        self.read_timeline(run, query)
+    }
+
+    fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
+        let max_steps = u32::try_from(max_steps).unwrap_or(u32::MAX);
+        let request = v1::GetProgressRequest {
+            run_id: run.as_str().to_owned(),
+            max_steps,
+        };
+        let response = self.call(async |mut rpc| rpc.get_progress(request).await)?;
+        response.try_into().map_err(malformed_error)
+    }
+
+    fn watch(&self, run: &RunId, detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
+        // The run may have started between its submission and this call.
+        let from_start = matches!(self.target.server, Server::Coordinator(..));
+        self.follow(ChangeStream::new(run, detail, from_start))
+    }
+
+    fn logs(
+        &self,
+        run: &RunId,
+        query: LogQuery,
+    ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
+        self.follow(OutputStream::new(run, query))
+    }
+
+    fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
+        self.call(async |_| self.diagram_service().get_diagram(request.clone()).await)
+    }
+
+    fn failures(
+        &self,
+        request: &v1::ListFailuresRequest,
+    ) -> Result<v1::ListFailuresResponse, Error> {
+        self.call(async |_| self.step_service().list_failures(request.clone()).await)
+    }
+
+    fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
+        self.call(async |_| self.step_service().list_items(request.clone()).await)
+    }
+
+    fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
+        let stream = self.analyze(request.clone(), async |mut rpc, request| {
+            rpc.get_metrics(request).await
+        })?;
+        Ok(Box::new(self.messages(stream)))
+    }
+
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &Cancellation) -> Result<(), Error> {
+        self.send_cancel(run, request, reason, false)
+    }
+
+    fn cancel_without_finalizers(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        reason: &Cancellation,
+    ) -> Result<(), Error> {
+        self.send_cancel(run, request, reason, true)
+    }
+
+    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
+        let request = v1::PauseRunRequest {
+            request_id: request_id_bytes(request),
+            run_id: run.as_str().to_owned(),
+            resume: by.is_none(),
+        };
+        self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
+            rpc.pause_run(request).await
+        })
+        .map(drop)
+    }
+
+    fn approve(&self, run: &RunId, approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
+        let request = v1::ApproveStepRequest {
+            run_id: run.as_str().to_owned(),
+            path: format_step_path(approval.path.as_deref().unwrap_or_default()),
+            reject: !approval.is_approved,
+            comment: approval.comment.clone(),
+        };
+        let approved = self.call(async |mut rpc| rpc.approve_step(request).await);
+        approved.map(|approval| to_dot_path(&approval.path).into())
+    }
+
+    fn retry_steps(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        selection: RetrySelection,
+        _by: Option<&str>,
+    ) -> Result<(), Error> {
+        self.call_retry(
+            RetryRequest::recorded(run.clone(), request, selection),
+            false,
+        )
+        .map(drop)
+    }
+
+    fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
+        let path = format_step_path(path.unwrap_or_default());
+        let request = v1::ExplainRunRequest {
+            run_id: run.as_str().to_owned(),
+            path,
+        };
+        let response = self.call(async |mut rpc| rpc.explain_run(request).await)?;
+        response
+            .explanations
+            .into_iter()
+            .map(dagmar_api::explanations::from_wire)
+            .collect()
+    }
+}
