@@ -165,8 +165,8 @@ fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<Compiled
     let locations = spec
         .parameters
         .iter()
-        .map(|parameter| report.location_of(parameter.name.span));
-    let locations = locations.collect();
+        .map(|parameter| report.location_of(parameter.name.span))
+        .collect();
     let graph = compile::compile(spec, report);
     Some(CompiledFile { graph, locations })
 }

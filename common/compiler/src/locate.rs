@@ -33,14 +33,14 @@ impl PipelineElement {
         let span = match self {
             PipelineElement::Step(path) => find(tree.root(), tree.root(), path),
             PipelineElement::Parameter(name) => {
-                entry_in(tree.root(), "parameters", name).map(|found| found.0)
+                entry_in(tree.root(), "parameters", name).map(|(span, _)| span)
             }
             PipelineElement::Setting(key) => {
                 let top = entry(tree.root(), "dag").map_or(tree.root(), |(_, dag)| dag);
                 let nested = key
                     .split_once('.')
                     .and_then(|(group, key)| entry_in(top, group, key));
-                nested.or_else(|| entry(top, key)).map(|found| found.0)
+                nested.or_else(|| entry(top, key)).map(|(span, _)| span)
             }
         };
         span.map(|span| report.location_of(span))

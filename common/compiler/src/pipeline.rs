@@ -285,9 +285,8 @@ impl PipelineSource {
         if let Some(partitioning) = &graph.settings.partition {
             let key = &partitioning.name;
             let names = partitioning.parameter_names();
-            if let Some(name) = names
-                .iter()
-                .find(|name| self.is_template && has_value(name))
+            if self.is_template
+                && let Some(name) = names.iter().find(|name| has_value(name))
             {
                 let message = format!("{name} cannot be set here: each run has its own partition");
                 return Err(Error::new(Code::Usage, message).with_help(format!(
@@ -301,7 +300,9 @@ impl PipelineSource {
                     Error::new(Code::Usage, message).with_help(format!("pass `-p {key}=…`"))
                 );
             }
-            defaulted = (!has_value(key)).then_some(partitioning);
+            if !has_value(key) {
+                defaulted = Some(partitioning);
+            }
         }
 
         if self.is_template {
@@ -313,16 +314,15 @@ impl PipelineSource {
             self.scheduled_time
         };
         logical_time::bind(graph, parameters, context, jiff::Timestamp::now().into())?;
-        Ok(defaulted
-            .zip(context.partition.as_ref())
-            .map(|(partitioning, partition)| {
-                let name = &partitioning.name;
-                let period = partitioning.period.as_str();
-                format!(
-                    "running for {name}={}, the last complete {period}",
-                    partition.key
-                )
-            }))
+        let (Some(partitioning), Some(partition)) = (defaulted, &context.partition) else {
+            return Ok(None);
+        };
+        let name = &partitioning.name;
+        let key = &partition.key;
+        let period = partitioning.period.as_str();
+        Ok(Some(format!(
+            "running for {name}={key}, the last complete {period}"
+        )))
     }
 
     /// The values from the parameters file, the environment and the arguments, for a program that
@@ -339,8 +339,8 @@ impl PipelineSource {
         let file = self
             .parameters_file
             .as_deref()
-            .map(|path| read_file(path).map(|text| (file_name(Some(path)), text)));
-        let file = file.transpose()?;
+            .map(|path| read_file(path).map(|text| (file_name(Some(path)), text)))
+            .transpose()?;
         let sources = self.parameter_sources(file.as_ref());
         let diagnostics = initial_values(&Default::default(), &sources).diagnostics;
         if diagnostics.has_errors() {
@@ -373,8 +373,8 @@ impl PipelineSource {
         let arguments = self
             .arguments
             .iter()
-            .filter_map(|argument| argument.split_once('='));
-        let arguments = arguments.map(|(name, _)| name.trim_end_matches(':'));
+            .filter_map(|argument| argument.split_once('='))
+            .map(|(name, _)| name.trim_end_matches(':'));
         let variables = self.environment.iter().filter_map(|(variable, _)| {
             parameter::PREFIXES
                 .iter()
@@ -429,7 +429,7 @@ fn with_imports(pipeline: &PythonPipeline, file: &Path, graph: &Graph) -> Python
     }
 }
 
-/// A compiled graph no longer shows which steps have opted out of tracing.
+/// Traces every task, because a compiled graph no longer shows which steps have opted out.
 fn trace_all_tasks(graph: &mut Graph) {
     for task in graph.tasks.iter_mut() {
         task.trace = true;

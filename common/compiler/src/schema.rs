@@ -30,13 +30,13 @@ fn reference(keys: &Keys) -> Json {
 
 /// A step, whose `type` selects its table.
 fn step_schema() -> Json {
-    let types_of = |keys: &Keys| {
-        let alias = (keys.id == key_tables::STUB.id).then_some("as-is");
-        keys.types.iter().copied().chain(alias).collect::<Vec<_>>()
-    };
     let cases = key_tables::STEP_TABLES.iter().map(|keys| {
         // Without a type, a step is a task.
-        let required = Vec::from_iter((keys.id != key_tables::TASK.id).then_some("type"));
+        let required = if keys.id == key_tables::TASK.id {
+            Vec::new()
+        } else {
+            vec!["type"]
+        };
         let has_type =
             json!({"required": required, "properties": {"type": {"enum": types_of(keys)}}});
         json!({"if": has_type, "then": reference(keys)})
@@ -47,6 +47,15 @@ fn step_schema() -> Json {
         "properties": {"type": {"enum": types}},
         "allOf": cases.collect::<Vec<_>>(),
     })
+}
+
+/// The values of `type` that select a table of step keys.
+fn types_of(keys: &Keys) -> Vec<&'static str> {
+    let mut types = keys.types.to_vec();
+    if keys.id == key_tables::STUB.id {
+        types.push("as-is");
+    }
+    types
 }
 
 fn mapping_schema(keys: &Keys) -> Json {

@@ -215,18 +215,20 @@ impl Layout<'_> {
         let section = graph.section(number);
         let is_step = |node: &NodeNo| !section.kind(*node).is_terminal();
         let nodes: Vec<NodeNo> = section.nodes().filter(is_step).collect();
-        let index = |node: NodeNo| nodes.binary_search(&node).ok();
+
         let inner: Vec<Diagram> = nodes.iter().map(|node| self.step(number, *node)).collect();
         let mut links = Vec::new();
         for (from, node) in nodes.iter().enumerate() {
             for (kind, target) in section.edges(*node).iter() {
-                let Some(to) = index(target) else { continue };
+                let Ok(to) = nodes.binary_search(&target) else {
+                    continue;
+                };
                 // A condition that names a step that is needed anyway adds no second line.
-                if !links
+                let is_duplicate = links
                     .iter()
                     .rev()
-                    .any(|link: &Edge<_>| (link.from, link.to) == (from, to))
-                {
+                    .any(|link: &Edge<_>| (link.from, link.to) == (from, to));
+                if !is_duplicate {
                     links.push(Edge { from, to, kind });
                 }
             }
@@ -311,38 +313,33 @@ impl Layout<'_> {
         };
 
         let path = step.path.clone();
-        let part = |(body, branch): (SectionNo, Option<&str>)| {
-            let Some(name) = branch else {
-                return self.section(body);
+        let group = Shape {
+            kind: ShapeKind::Box,
+            ..step
+        };
+        self.group(group, || {
+            self.composite_parts(&path, graph.composite(composite))
+        })
+    }
+
+    /// The sections of the composite at `path`. Each named branch gets a box of its own.
+    fn composite_parts(&self, path: &str, composite: &Composite) -> Vec<Diagram> {
+        let mut parts = Vec::new();
+        for (body, branch_name) in self.bodies(composite) {
+            let Some(name) = branch_name else {
+                parts.push(self.section(body));
+                continue;
             };
-            let path = format!("{path}.{name}");
-            let name = name.to_owned();
-            let kind = ShapeKind::Branch;
-            let step_kind = StepKind::Frame;
             let branch = Shape {
-                path,
-                name,
-                kind,
-                step_kind,
+                path: format!("{path}.{name}"),
+                name: name.to_owned(),
+                kind: ShapeKind::Branch,
+                step_kind: StepKind::Frame,
                 ..Shape::default()
             };
-            self.group(branch, || vec![self.section(body)])
-        };
-
-        let parts = || {
-            self.bodies(graph.composite(composite))
-                .into_iter()
-                .map(part)
-                .collect()
-        };
-
-        self.group(
-            Shape {
-                kind: ShapeKind::Box,
-                ..step
-            },
-            parts,
-        )
+            parts.push(self.group(branch, || vec![self.section(body)]));
+        }
+        parts
     }
 
     fn leaf(&self, step: Shape) -> Diagram {
@@ -403,23 +400,18 @@ fn shape(shape: Shape) -> Diagram {
 
 impl Diagram {
     fn insert(&mut self, other: Diagram, x: f64, y: f64) {
-        let translate = |shape: Shape| Shape {
-            x: shape.x + x,
-            y: shape.y + y,
-            ..shape
-        };
-
-        self.shapes.extend(other.shapes.into_iter().map(translate));
-        self.lines.extend(other.lines.into_iter().map(|line| {
-            Line {
-                points: line
-                    .points
-                    .into_iter()
-                    .map(|(px, py)| (px + x, py + y))
-                    .collect(),
-                ..line
+        for mut shape in other.shapes {
+            shape.x += x;
+            shape.y += y;
+            self.shapes.push(shape);
+        }
+        for mut line in other.lines {
+            for (point_x, point_y) in &mut line.points {
+                *point_x += x;
+                *point_y += y;
             }
-        }));
+            self.lines.push(line);
+        }
     }
 }
 

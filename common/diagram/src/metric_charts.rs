@@ -53,7 +53,8 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
             &mut out,
             panel,
             &runs,
-            (left, panel_height * f64::from(index)),
+            left,
+            panel_height * f64::from(index),
         );
     }
 
@@ -74,7 +75,7 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
     out
 }
 
-fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64, f64)) {
+fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], left: f64, top: f64) {
     let index_of = |run: &str| {
         runs.iter()
             .position(|candidate| *candidate == run)

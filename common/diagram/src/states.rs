@@ -26,6 +26,10 @@ const SIGNIFICANCE: [NodeStatus; 7] = [
     NodeStatus::Failed,
 ];
 
+fn significance(status: NodeStatus) -> Option<usize> {
+    SIGNIFICANCE.iter().position(|other| *other == status)
+}
+
 /// The state of all instances of a shape.
 #[derive(Clone, Debug, Default)]
 pub struct ShapeState {
@@ -34,7 +38,7 @@ pub struct ShapeState {
     pub counts: NodeCounts,
     /// The dot path of the first failed instance.
     pub first_failed: Option<String>,
-    /// Only after [`StepStates::with_times`] do these include the steps inside.
+    /// This count and `times` include nested steps only after [`StepStates::with_times`].
     pub cached_count: u32,
     pub times: TimeRange,
     frames: FrameCounts,
@@ -53,12 +57,7 @@ impl ShapeState {
     }
 
     fn count(&mut self, path: &str, status: NodeStatus, instances: u32) {
-        let significance = |status| {
-            SIGNIFICANCE
-                .iter()
-                .position(|candidate| Some(*candidate) == status)
-        };
-        if significance(Some(status)) > significance(self.status) {
+        if significance(status) > self.status.and_then(significance) {
             self.status = Some(status);
         }
         self.counts.add(status, instances.into());

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use rust_sugiyama::configure::{Config, RankingType};
 use rust_sugiyama::from_vertices_and_edges;
 
-/// A vertex and its center.
+/// A vertex and its center as `(across, along)`: within its layer, and in the direction of edges.
 type Position = (usize, (f64, f64));
 
 /// The space that an edge takes in a layer that it crosses.
@@ -17,7 +17,7 @@ const COMPACTION_ROUNDS: usize = 6;
 #[derive(Clone, Copy, Debug)]
 pub struct Gaps {
     pub neighbors: f64,
-    /// What the gap between layers has in addition.
+    /// The gap between two layers is `neighbors` plus this.
     pub layers: f64,
 }
 
@@ -47,60 +47,54 @@ pub struct Arrangement {
 pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrangement {
     let layers = assign_layers(vertices.len(), links);
     // An edge gets a dummy vertex in each layer that it crosses, which reserves space for it.
-    let mut sizes: Vec<(u32, (f64, f64))> = Vec::new();
-    let mut add = |height: f64, width: f64| {
-        let number = sizes.len() as u32;
-        sizes.push((number, (height, width + gaps.layers)));
-        number
-    };
-
-    for vertex in vertices {
-        add(vertex.height, vertex.width);
-    }
+    let mut all_vertices = vertices.to_vec();
     let mut edges = Vec::new();
     let mut routes = Vec::with_capacity(links.len());
     for link in links {
         let mut route = vec![link.from as u32];
-        route.extend((layers[link.from] + 1..layers[link.to]).map(|_| add(EDGE_LANE_SIZE, 0.0)));
+        for _ in layers[link.from] + 1..layers[link.to] {
+            route.push(all_vertices.len() as u32);
+            all_vertices.push(Vertex {
+                width: 0.0,
+                height: EDGE_LANE_SIZE,
+            });
+        }
         route.push(link.to as u32);
         edges.extend(route.windows(2).map(|pair| (pair[0], pair[1])));
         routes.push(route);
     }
 
-    let centers = centers(&sizes, &edges, gaps);
+    let centers = centers(&all_vertices, &edges, gaps);
     let mut columns = vec![0.0_f64; layers.iter().max().map_or(0, |last| last + 1)];
     for (vertex, layer) in vertices.iter().zip(&layers) {
         columns[*layer] = columns[*layer].max(vertex.width);
     }
 
-    let top_left = |(vertex, (x, y)): (&Vertex, &(f64, f64))| {
-        (x - vertex.width / 2.0, y - vertex.height / 2.0)
-    };
-    let positions: Vec<(f64, f64)> = vertices.iter().zip(&centers).map(top_left).collect();
-    let line = |(link, route): (&Edge<K>, &Vec<u32>)| {
-        let from = centers[link.from];
-        let to = centers[link.to];
-        let mut points = vec![(from.0 + vertices[link.from].width / 2.0, from.1)];
+    let mut positions = Vec::with_capacity(vertices.len());
+    let mut width = 0.0_f64;
+    let mut height = 0.0_f64;
+    for (vertex, (x, y)) in vertices.iter().zip(&centers) {
+        let left = x - vertex.width / 2.0;
+        let top = y - vertex.height / 2.0;
+        positions.push((left, top));
+        width = width.max(left + vertex.width);
+        height = height.max(top + vertex.height);
+    }
+
+    let mut lines = Vec::with_capacity(links.len());
+    for (link, route) in links.iter().zip(&routes) {
+        let (from_x, from_y) = centers[link.from];
+        let (to_x, to_y) = centers[link.to];
+        let mut points = vec![(from_x + vertices[link.from].width / 2.0, from_y)];
         for (layer, crossed) in (layers[link.from] + 1..).zip(&route[1..route.len() - 1]) {
             let (x, y) = centers[*crossed as usize];
             let half = columns[layer] / 2.0;
             points.extend([(x - half, y), (x + half, y)]);
         }
-        points.push((to.0 - vertices[link.to].width / 2.0, to.1));
-        points
-    };
+        points.push((to_x - vertices[link.to].width / 2.0, to_y));
+        lines.push(points);
+    }
 
-    let lines = links.iter().zip(&routes).map(line).collect();
-    let max_extent = |side: fn(&Vertex) -> f64, corner: fn(&(f64, f64)) -> f64| {
-        vertices
-            .iter()
-            .zip(&positions)
-            .map(|(vertex, position)| corner(position) + side(vertex))
-            .fold(0.0, f64::max)
-    };
-
-    let width = max_extent(|vertex| vertex.width, |position| position.0);
-    let height = max_extent(|vertex| vertex.height, |position| position.1);
     Arrangement {
         width,
         height,
@@ -135,13 +129,18 @@ pub fn assign_layers<K>(count: usize, links: &[Edge<K>]) -> Vec<usize> {
 }
 
 /// The center of each vertex. Connected components are stacked vertically.
-fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)], gaps: Gaps) -> Vec<(f64, f64)> {
+fn centers(vertices: &[Vertex], edges: &[(u32, u32)], gaps: Gaps) -> Vec<(f64, f64)> {
+    // The library lays out top to bottom, so its axes are swapped.
+    let sizes: Vec<_> = (0_u32..)
+        .zip(vertices)
+        .map(|(number, vertex)| (number, (vertex.height, vertex.width + gaps.layers)))
+        .collect();
     let config = Config {
         vertex_spacing: gaps.neighbors,
         ranking_type: RankingType::Up,
         ..Config::default()
     };
-    let mut components = from_vertices_and_edges(sizes, edges, &config);
+    let mut components = from_vertices_and_edges(&sizes, edges, &config);
     components.sort_by_key(|(positions, ..)| positions.iter().map(|(vertex, _)| *vertex).min());
     let mut centers = vec![(0.0, 0.0); sizes.len()];
     let mut top = 0.0;
@@ -154,26 +153,24 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)], gaps: Gaps) -> Vec
     for (mut positions, ..) in components {
         compact(
             &mut positions,
-            &|vertex| sizes[vertex].1.0 + gaps.neighbors,
+            &|vertex| vertices[vertex].height + gaps.neighbors,
             &neighbors,
         );
 
-        // The library lays out top to bottom, so the axes are swapped.
-        let half = |vertex: usize| (sizes[vertex].1.1 / 2.0, sizes[vertex].1.0 / 2.0);
-        let min_of = |coordinate: &dyn Fn(&Position) -> f64| {
-            positions
-                .iter()
-                .map(coordinate)
-                .fold(f64::INFINITY, f64::min)
-        };
+        let mut left = f64::INFINITY;
+        let mut upper = f64::INFINITY;
+        for (vertex, (across, along)) in &positions {
+            let Vertex { width, height } = vertices[*vertex];
+            left = left.min(along - (width + gaps.layers) / 2.0);
+            upper = upper.min(across - height / 2.0);
+        }
 
-        let left = min_of(&|(vertex, (_, y))| y - half(*vertex).0);
-        let upper = min_of(&|(vertex, (x, _))| x - half(*vertex).1);
         let mut lowest = top;
-        for (vertex, (x, y)) in &positions {
-            let center = (y - left - gaps.layers / 2.0, x - upper + top);
-            lowest = f64::max(lowest, center.1 + half(*vertex).1);
-            centers[*vertex] = center;
+        for (vertex, (across, along)) in &positions {
+            let x = along - left - gaps.layers / 2.0;
+            let y = across - upper + top;
+            lowest = f64::max(lowest, y + vertices[*vertex].height / 2.0);
+            centers[*vertex] = (x, y);
         }
         top = lowest + gaps.neighbors;
     }
@@ -183,10 +180,14 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)], gaps: Gaps) -> Vec
 /// Compacts a sparse component, keeping the order in each layer. The library straightens long edges
 /// however much space that takes.
 fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors: &[Vec<usize>]) {
-    positions.sort_by(|(_, a), (_, b)| a.1.total_cmp(&b.1).then(a.0.total_cmp(&b.0)));
-    let layers = positions.chunk_by(|(_, a), (_, next)| next.1 - a.1 < 1.0);
-    let layers: Vec<Vec<usize>> = layers
-        .map(|layer| layer.iter().map(|position| position.0).collect())
+    positions.sort_by(|(_, (a_across, a_along)), (_, (b_across, b_along))| {
+        a_along
+            .total_cmp(b_along)
+            .then(a_across.total_cmp(b_across))
+    });
+    let layers: Vec<Vec<usize>> = positions
+        .chunk_by(|(_, (_, along)), (_, (_, next_along))| next_along - along < 1.0)
+        .map(|layer| layer.iter().map(|(vertex, _)| *vertex).collect())
         .collect();
     let filled = layers
         .iter()

@@ -127,20 +127,18 @@ fn state_style(counts: Option<&NodeCounts>) -> (&'static str, &'static str, Stri
         (counts.skipped, "skipped"),
         (counts.cancelled, "cancelled"),
     ];
-    let labels: Vec<String> = match counts.total() {
-        1 => labels
-            .iter()
-            .filter(|(count, _)| *count > 0)
-            .map(|(_, label)| (*label).into())
-            .collect(),
-        _ => {
-            let nonzero = labels.iter().filter(|(count, _)| *count > 0);
-            nonzero
-                .map(|(count, label)| format!("{count} {label}"))
-                .collect()
+    let mut parts = Vec::new();
+    for (count, label) in labels {
+        if count == 0 {
+            continue;
         }
-    };
-    (class, symbol, format!(": {}", labels.join(", ")))
+        if counts.total() == 1 {
+            parts.push(label.to_owned());
+        } else {
+            parts.push(format!("{count} {label}"));
+        }
+    }
+    (class, symbol, format!(": {}", parts.join(", ")))
 }
 
 /// Escapes text and attribute values. Control characters, which XML forbids, are replaced.

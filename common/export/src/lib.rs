@@ -208,10 +208,10 @@ const LOGICAL_TIME: Limitation = Limitation {
 /// The engines wait for a duration by themselves, so they cannot apply a condition to it.
 fn check_wait(graph: &Graph, section: SectionNo, node: NodeNo, wait: &Wait) -> Option<Limitation> {
     let condition = graph.condition(section, node);
-    let parent = |(section, _): &(SectionNo, NodeNo)| graph.section(*section).parent();
-    let is_in_finalizer = std::iter::successors(Some((section, node)), parent)
-        .filter_map(|(section, node)| graph.condition(section, node))
-        .any(|condition| condition.finalizer.is_some());
+    let mut enclosing_steps = std::iter::successors(Some((section, node)), |(section, _)| {
+        graph.section(*section).parent()
+    });
+    let is_in_finalizer = enclosing_steps.any(|(section, node)| is_finalizer(graph, section, node));
     match wait {
         _ if condition.is_some_and(|condition| condition.when.is_none()) => None,
         Wait::Approval { .. } => Some(APPROVAL),
@@ -219,6 +219,19 @@ fn check_wait(graph: &Graph, section: SectionNo, node: NodeNo, wait: &Wait) -> O
         Wait::Run { .. } => Some(CHILD_RUN),
         Wait::Duration(_) => (condition.is_some() || is_in_finalizer).then_some(CONDITIONAL_WAIT),
     }
+}
+
+/// Whether the engine has work to do at a node. It has none at stubs and terminals.
+fn is_step(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
+    let kind = graph.section(section).kind(node);
+    matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_))
+        || wait_seconds(graph, section, node).is_some()
+}
+
+fn is_finalizer(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
+    graph
+        .condition(section, node)
+        .is_some_and(|condition| condition.finalizer.is_some())
 }
 
 /// The whole seconds for which the engine waits at a node; None for all other nodes.
@@ -316,8 +329,8 @@ pub fn unescape_path(path: &str) -> String {
 /// The shortest text that parses back to this value.
 fn as_text(kind: ParameterKind, value: &Value) -> String {
     let unquoted = value.unquoted();
-    let round_trips = kind == ParameterKind::Text && !unquoted.starts_with('"')
-        || Value::infer(&unquoted) == *value;
+    let is_plain_text = kind == ParameterKind::Text && !unquoted.starts_with('"');
+    let round_trips = is_plain_text || Value::infer(&unquoted) == *value;
     if unquoted.contains("{{") {
         // Argo would substitute the text between double braces.
         return value.raw_json().replace("{{", "{\\u007b");

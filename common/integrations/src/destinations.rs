@@ -159,26 +159,29 @@ impl Destinations {
 
     /// Refuses a submission that selects a destination which is invalid or not allowed.
     pub fn check(&self, context: &RunContext) -> Result<(), Error> {
-        let mut refusals = SinkKind::ALL
-            .into_iter()
-            .filter_map(|kind| self.select(kind, context).err());
-        // A variable is read when the run ends, perhaps by another coordinator.
-        let is_final =
-            |refusal: &DestinationRefusal| !matches!(refusal.reason, RefusalReason::Unset(_));
-        refusals
-            .find(is_final)
-            .map_or(Ok(()), |refusal| Err(refusal.into()))
+        for kind in SinkKind::ALL {
+            // An unset variable is accepted here, because it is read when the run ends, perhaps by
+            // another coordinator.
+            if let Err(refusal) = self.select(kind, context)
+                && !matches!(refusal.reason, RefusalReason::Unset(_))
+            {
+                return Err(refusal.into());
+            }
+        }
+        Ok(())
     }
 
     /// Refuses a pipeline whose `notify` names a notifier that is not defined.
     pub fn check_rules(&self, settings: &PipelineSettings) -> Result<(), Error> {
-        let mut names = settings.notify.iter().map(|rule| &rule.notifier);
-        let Some((name, refusal)) =
-            names.find_map(|name| Some((name, self.named_notifier(name).err()?)))
-        else {
-            return Ok(());
-        };
+        for rule in &settings.notify {
+            if let Err(refusal) = self.named_notifier(&rule.notifier) {
+                return Err(self.notifier_error(&rule.notifier, &refusal));
+            }
+        }
+        Ok(())
+    }
 
+    fn notifier_error(&self, name: &str, refusal: &DestinationRefusal) -> Error {
         let mut error = Error::new(Code::Usage, format!("{refusal} under `notify`"));
         if !refusal.defined.is_empty() {
             error = error.with_help(format!(
@@ -189,14 +192,14 @@ impl Destinations {
 
         if !self.namespace.is_default() {
             let flag = format!("--notifier {}:{}=URL", self.namespace, sanitize(name));
-            return Err(error.with_help(format!("start the coordinator with {flag}")));
+            return error.with_help(format!("start the coordinator with {flag}"));
         }
         let flag = sanitize(name);
         let variable = sanitize(&notifier_variable(name));
-        Err(error.with_help(format!(
+        error.with_help(format!(
             "start the coordinator with --notifier {flag}=URL, or with {variable}=URL in its \
              environment"
-        )))
+        ))
     }
 
     /// The notifier that a rule under `notify` names.
@@ -240,6 +243,7 @@ impl Destinations {
         resolved.map_err(|reason| self.refusal(kind, reason, defined))
     }
 
+    /// The entries that are granted to this namespace.
     fn own<'a, T>(&'a self, all: &'a [Granted<T>]) -> impl DoubleEndedIterator<Item = &'a T> {
         all.iter().filter_map(|granted| granted.to(&self.namespace))
     }
@@ -399,16 +403,19 @@ fn named_destination_parser(
     kind: SinkKind,
 ) -> impl Fn(&str) -> Result<NamedDestination, InvalidDestination> + Clone {
     move |text| {
-        let is_name = |name: &str| {
-            !name.is_empty()
-                && name
-                    .chars()
-                    .all(|c| c.is_alphanumeric() || "-_.".contains(c))
-        };
-        let split = text.split_once('=').filter(|(name, _)| is_name(name));
+        let split = text
+            .split_once('=')
+            .filter(|(name, _)| is_destination_name(name));
         let (name, target) = split.ok_or(InvalidDestination::Name)?;
         Ok((name.to_owned(), parse_destination(kind, target)?))
     }
+}
+
+fn is_destination_name(name: &str) -> bool {
+    !name.is_empty()
+        && name
+            .chars()
+            .all(|c| c.is_alphanumeric() || "-_.".contains(c))
 }
 
 fn parse_allowed_url(text: &str) -> Result<Endpoint, InvalidDestination> {
@@ -416,10 +423,10 @@ fn parse_allowed_url(text: &str) -> Result<Endpoint, InvalidDestination> {
         Some(("http" | "https", _)) => Ok(Endpoint::Web(WebUrl::parse(text)?)),
         Some(("postgres" | "postgresql", _)) => {
             let database = Database::parse(text)?;
-            database
-                .server()
-                .map(|_| Endpoint::Database(database))
-                .ok_or(InvalidDestination::Entry)
+            if database.server().is_none() {
+                return Err(InvalidDestination::Entry);
+            }
+            Ok(Endpoint::Database(database))
         }
         _ => Err(InvalidDestination::Entry),
     }

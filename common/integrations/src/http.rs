@@ -35,7 +35,7 @@ impl BlockingHttpClient {
         let client = reqwest::Client::builder()
             .user_agent(concat!("dagmar/", env!("CARGO_PKG_VERSION")))
             .http1_only()
-            // A redirect would lead to a URL that nobody has checked.
+            // A redirect would lead to a URL that was not checked against the allow-list.
             .redirect(Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT);
@@ -67,8 +67,7 @@ impl BlockingHttpClient {
             let status = response.status();
             let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
                 .collect()
-                .await;
-            let body = body
+                .await
                 .map_err(|error| HttpError::from_error(&*error))?
                 .to_bytes();
             let json = if body.is_empty() {
@@ -125,9 +124,9 @@ pub(crate) fn post(
     body: &Json,
 ) -> Result<HttpRequest, HttpError> {
     let url = WebUrl::parse(url)?;
-    let request = Request::post(url.as_str());
-    let request = headers.iter().fold(request, |request, (name, value)| {
-        request.header(*name, *value)
-    });
+    let mut request = Request::post(url.as_str());
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
     Ok(request.body(body.to_string().into())?)
 }

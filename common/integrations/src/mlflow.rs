@@ -95,8 +95,9 @@ impl MlflowClient {
             Err(error) if error.body["error_code"] == "RESOURCE_ALREADY_EXISTS" => {
                 let filter = format!("name = '{}'", experiment.replace('\'', "\\'"));
                 let search = json!({ "filter": filter, "max_results": 1 });
-                let found = self.post("experiments/search", &search);
-                let found = found.map_err(|error| self.request_error(&error))?;
+                let found = self
+                    .post("experiments/search", &search)
+                    .map_err(|error| self.request_error(&error))?;
                 found["experiments"][0]["experiment_id"].clone()
             }
             Err(error) => return Err(self.request_error(&error)),
@@ -176,11 +177,9 @@ impl MlflowClient {
         }
 
         let mut headers = vec![("content-type", "application/json")];
-        headers.extend(
-            self.authorization
-                .as_deref()
-                .map(|value| ("authorization", value)),
-        );
+        if let Some(authorization) = &self.authorization {
+            headers.push(("authorization", authorization));
+        }
         let url = format!("{}/api/2.0/mlflow/{path}", self.url);
         self.http.fetch_json(post(&url, &headers, body)?)
     }

@@ -27,10 +27,17 @@ pub enum PluginOperation {
     CancelJob,
 }
 
+struct OperationSpec {
+    /// The request's `kind`, which is the kind of plugin.
+    kind: &'static str,
+    /// The request's `operation`.
+    name: &'static str,
+    timeout: Duration,
+}
+
 impl PluginOperation {
-    /// The `kind` and `operation` of the request, and the time limit.
-    fn specification(self) -> (&'static str, &'static str, Duration) {
-        match self {
+    fn specification(self) -> OperationSpec {
+        let (kind, name, timeout) = match self {
             Self::PrepareCommand => ("executor", "prepare", subprocess::TIMEOUT),
             Self::PutRunLog => ("run_log_store", "put", TRANSFER_TIMEOUT),
             Self::PutArtifacts => ("catalog", "put", TRANSFER_TIMEOUT),
@@ -39,6 +46,11 @@ impl PluginOperation {
             Self::SubmitJob => ("scaler", "submit", subprocess::TIMEOUT),
             Self::ListJobs => ("scaler", "list", subprocess::TIMEOUT),
             Self::CancelJob => ("scaler", "cancel", subprocess::TIMEOUT),
+        };
+        OperationSpec {
+            kind,
+            name,
+            timeout,
         }
     }
 }
@@ -79,11 +91,11 @@ enum Failure {
 impl PluginCall<'_> {
     /// The line that the plugin reads.
     pub fn request(&self) -> String {
-        let (kind, operation, _) = self.operation.specification();
+        let operation = self.operation.specification();
         let request = json!({
             "protocol": PROTOCOL,
-            "kind": kind,
-            "operation": operation,
+            "kind": operation.kind,
+            "operation": operation.name,
             "config": self.plugin.config(),
             "params": self.params,
         });
@@ -93,7 +105,7 @@ impl PluginCall<'_> {
     /// Runs the plugin and returns its `result`. `command` turns the name of the program into a
     /// command, so the caller decides on its user, environment and directory.
     pub fn send(&self, command: impl FnOnce(&str) -> Command) -> Result<Json, PluginError> {
-        let (.., timeout) = self.operation.specification();
+        let timeout = self.operation.specification().timeout;
         let mut command = command(&self.plugin.binary_name());
         let result = match subprocess::run(&mut command, self.request().as_bytes(), timeout) {
             Ok(stdout) => parse(&stdout),
@@ -113,9 +125,8 @@ impl PluginCall<'_> {
     }
 
     fn error(&self, failure: Failure) -> PluginError {
-        let (kind, ..) = self.operation.specification();
         PluginError {
-            kind,
+            kind: self.operation.specification().kind,
             program: self.plugin.binary_name(),
             failure,
         }

@@ -20,7 +20,7 @@ use dagmar_common::artifact::{self, Artifact};
 use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode;
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, LogIndex};
 use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
 use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, unfold};
 use dagmar_common::step_metrics::{self, MetricSource, MetricValue, ReadAttemptLog};
@@ -75,6 +75,14 @@ pub struct ArtifactBatch<'a> {
     pub is_last: bool,
 }
 
+/// Of two artifacts with the same path, the greater one wins. Fields are compared in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ArtifactPrecedence {
+    is_final_output: bool,
+    end_index: Option<LogIndex>,
+    position: Vec<u32>,
+}
+
 impl BlobSource for EndedRun<'_> {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         let path = (self.locate_blob)(blob)?;
@@ -87,12 +95,13 @@ impl EndedRun<'_> {
         &self,
         mut visit: impl FnMut(&NodeRecord) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        (self.entries)().try_for_each(|entry| {
+        for entry in (self.entries)() {
             unfold(entry?, &mut |entry| match entry {
                 RunLogEntry::Node(node) => visit(&node),
                 _ => Ok(()),
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
     /// Visits the metrics of an attempt, until `visit` fails.
@@ -127,7 +136,11 @@ impl EndedRun<'_> {
                 let Some(found) = Artifact::from_output(key, value) else {
                     continue;
                 };
-                let order = (false, node.end_index, artifact::position(value));
+                let order = ArtifactPrecedence {
+                    is_final_output: false,
+                    end_index: node.end_index,
+                    position: artifact::position(value),
+                };
                 if by_key.get(key).is_none_or(|(earlier, _)| *earlier <= order) {
                     by_key.insert(key.clone(), (order, found));
                 }
@@ -138,11 +151,12 @@ impl EndedRun<'_> {
             let Some(found) = Artifact::from_output(key, value) else {
                 continue;
             };
-            let ended = by_key.get(key).and_then(|((_, ended, _), _)| *ended);
-            by_key.insert(
-                key.clone(),
-                ((true, ended, artifact::position(value)), found),
-            );
+            let order = ArtifactPrecedence {
+                is_final_output: true,
+                end_index: by_key.get(key).and_then(|(earlier, _)| earlier.end_index),
+                position: artifact::position(value),
+            };
+            by_key.insert(key.clone(), (order, found));
         }
 
         let mut ordered: Vec<_> = by_key.into_values().collect();
@@ -172,8 +186,8 @@ impl EndedRun<'_> {
                     (self.locate_blob)(content.hash)?
                 } else {
                     let location = temp.path().join(batch.len().to_string());
-                    let file = File::create(&location);
-                    let file = file.map_err(|error| Error::storage("write", &location, &error))?;
+                    let file = File::create(&location)
+                        .map_err(|error| Error::storage("write", &location, &error))?;
                     reader.copy(content, &file, &location)?;
                     location
                 };
@@ -213,17 +227,18 @@ impl EndedRun<'_> {
         };
         let lister = StoreLister::new(self);
         let read_environment = |blob| self.read_environment(blob).ok().flatten();
-        let writer =
-            RunLogWriter::begin(BufWriter::new(file), header, &lister).map_err(to_error)?;
-        let mut writer = writer.with_environments(&read_environment);
+        let mut writer = RunLogWriter::begin(BufWriter::new(file), header, &lister)
+            .map_err(to_error)?
+            .with_environments(&read_environment);
         for entry in (self.entries)() {
             let mut entry = entry?;
             if let RunLogEntry::Node(node) = &mut entry {
                 let mut outputs = node.outputs.clone();
                 step_metrics::expand_outputs(&mut outputs, |visit| {
-                    let latest = MetricSource::all_of(node).pop();
-                    // Without the log, the last values remain.
-                    let _ = latest.map(|source| source.for_each_value(&*self.read_log, visit));
+                    if let Some(latest) = MetricSource::all_of(node).pop() {
+                        // If the log cannot be read, the outputs keep each metric's last value.
+                        let _ = latest.for_each_value(&*self.read_log, visit);
+                    }
                 });
                 node.outputs = outputs;
             }

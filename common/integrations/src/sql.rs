@@ -79,8 +79,9 @@ impl Table {
         let columns = self
             .columns
             .iter()
-            .map(|(name, column_type)| format!("\"{name}\" {}", type_name(*column_type)));
-        let columns = columns.collect::<Vec<_>>().join(", ");
+            .map(|(name, column_type)| format!("\"{name}\" {}", type_name(*column_type)))
+            .collect::<Vec<_>>()
+            .join(", ");
         format!("CREATE TABLE IF NOT EXISTS \"{}\" ({columns})", self.name)
     }
 

@@ -103,7 +103,7 @@ impl<'a> SubmissionBuilder<'a> {
     /// Uploads the data and the code. Creates the MLflow run if one is
     /// configured.
     pub fn build(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
-        // Only a program can have its modules outside of the project.
+        // A Python program may import modules from outside the project, which a snapshot lacks.
         if pipeline.is_inline && !self.runs_in_place() {
             code_snapshot::check_modules(self.project, &pipeline.graph)?;
         }
@@ -134,10 +134,12 @@ impl<'a> SubmissionBuilder<'a> {
 
         self.resolve_data(&mut pipeline, mode)?;
         let mut submission = self.without_code(pipeline)?;
-        if !self.runs_in_place() && (reuses_run || predicts_hits) {
-            self.add_snapshot(&mut submission)?;
-        } else if reuses_run || predicts_hits {
-            self.add_in_place_snapshot(&mut submission)?;
+        if reuses_run || predicts_hits {
+            if self.runs_in_place() {
+                self.add_in_place_snapshot(&mut submission)?;
+            } else {
+                self.add_snapshot(&mut submission)?;
+            }
         }
         Ok(submission)
     }
@@ -177,7 +179,8 @@ impl<'a> SubmissionBuilder<'a> {
         self.resolve_data(&mut pipeline, DataMode::Upload)?;
         let mut submission = self.without_code(pipeline)?;
         if !self.runs_in_place() {
-            return self.add_snapshot(&mut submission).map(|()| submission);
+            self.add_snapshot(&mut submission)?;
+            return Ok(submission);
         }
 
         self.add_in_place_snapshot(&mut submission)?;
@@ -196,7 +199,7 @@ impl<'a> SubmissionBuilder<'a> {
         let Submission { graph, context, .. } = &mut *submission;
         code_snapshot::record(self.service, self.project, graph, context, &self.notices)?;
         if !self.service.shares_working_tree() {
-            // A cluster cannot look these up itself.
+            // A cluster cannot inspect the images on this machine, so send their digests.
             let images = local_images(&submission.decode_graph()?).into_iter();
             let context = &mut submission.context;
             context.client_images = images
@@ -214,14 +217,14 @@ impl<'a> SubmissionBuilder<'a> {
 
     /// Lets the steps log to MLflow, if the configuration names a tracking server.
     pub(crate) fn add_tracking(&self, submission: &mut Submission) -> Result<(), Error> {
-        let variables = mlflow_tracker::start_run(
+        let started = mlflow_tracker::start_run(
             &mut submission.context,
             &submission.tag,
             submission.run.as_str(),
         );
 
-        // The metrics are still reported when the run has ended.
-        let variables = variables
+        // A failure is only a warning, because the metrics are still sent when the run ends.
+        let variables = started
             .inspect_err(|error| self.notices.warn(error))
             .unwrap_or_default();
         if variables.is_empty() {

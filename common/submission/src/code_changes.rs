@@ -29,7 +29,7 @@ impl DeclaredOutputs {
         texts.sort_unstable();
         texts.dedup();
 
-        // A pattern such as `*` stores the code, too.
+        // Ignore patterns such as `*`, which match the code too and would hide changes to it.
         texts.retain(|text| !text.trim_matches(['*', '.', '/']).is_empty());
         let patterns = texts
             .into_iter()
@@ -69,10 +69,8 @@ impl Baseline {
         let head = if commit.is_empty() {
             None
         } else {
-            Head::open(root)
+            Head::open(root).map(|head| (head, commit.to_owned()))
         };
-
-        let head = head.map(|head| (head, commit.to_owned()));
         Baseline {
             root: root.to_owned(),
             taken_at,
@@ -83,18 +81,18 @@ impl Baseline {
 
     /// What has changed, such as `HEAD, train.py`. A change that was reverted counts, too.
     pub fn changes(&self) -> Option<String> {
-        let moved = self
-            .head
-            .as_ref()
-            .filter(|(head, commit)| head.commit().as_ref() != Some(commit));
-        let changed = self.entries.iter().filter(|entry| self.has_changed(entry));
-        let changed = changed.map(|entry| entry.path.to_path_buf());
-        list_paths(Vec::from_iter(
-            moved
-                .map(|_| PathBuf::from("HEAD"))
-                .into_iter()
-                .chain(changed),
-        ))
+        let mut changed = Vec::new();
+        if let Some((head, commit)) = &self.head
+            && head.commit().as_ref() != Some(commit)
+        {
+            changed.push(PathBuf::from("HEAD"));
+        }
+        for entry in &self.entries {
+            if self.has_changed(entry) {
+                changed.push(entry.path.to_path_buf());
+            }
+        }
+        list_paths(changed)
     }
 
     fn has_changed(&self, entry: &Entry) -> bool {
@@ -110,15 +108,17 @@ impl Baseline {
             return changed_at > self.taken_at.0;
         };
 
-        let is_same = || {
-            regular_file::open(&path)
-                .and_then(hash)
-                .is_ok_and(|current| current == content.hash)
-        };
+        if changed_at > self.taken_at.0 || metadata.len() != content.size {
+            return true;
+        }
 
-        changed_at > self.taken_at.0
-            || metadata.len() != content.size
-            || changed_at > self.taken_at.0 - CLOCK_TICK && content.is_available() && !is_same()
+        // Within one tick of the snapshot, the file time is inconclusive, so compare the content.
+        let is_recent = changed_at > self.taken_at.0 - CLOCK_TICK;
+        if !is_recent || !content.is_available() {
+            return false;
+        }
+        let current_hash = regular_file::open(&path).and_then(hash);
+        !current_hash.is_ok_and(|current| current == content.hash)
     }
 }
 

@@ -52,8 +52,8 @@ impl CodeSnapshot {
         graph: &[u8],
         context: &RunContext,
     ) -> Result<CodeSnapshot, Error> {
-        let graph = graph::decode(graph);
-        let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+        let graph =
+            graph::decode(graph).map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         CodeSnapshot::list_without(&Exclusions::of(project, &graph, context))
     }
 
@@ -72,7 +72,7 @@ impl CodeSnapshot {
             return Err(listing_error(&error));
         }
 
-        // Git skips what it cannot read, too.
+        // In a repository, an unreadable path is skipped, as git does. Elsewhere it is an error.
         for (path, error) in unreadable {
             if checkout.is_none() {
                 return Err(Error::storage("read", &root.join(path), &error));
@@ -92,16 +92,16 @@ impl CodeSnapshot {
                 excluded.remove(directory);
             }
 
-            let target = metadata
-                .is_symlink()
-                .then(|| fs::read_link(root.join(&path)))
-                .transpose();
-            let target = target.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
-            if target
-                .as_ref()
-                .is_none_or(|target| stays_inside(&path, target))
-            {
-                paths.push((path, target));
+            if !metadata.is_symlink() {
+                paths.push((path, None));
+                continue;
+            }
+
+            let link = root.join(&path);
+            let target =
+                fs::read_link(&link).map_err(|error| Error::storage("read", &link, &error))?;
+            if stays_inside(&path, &target) {
+                paths.push((path, Some(target)));
             } else {
                 excluded.insert(path);
             }
@@ -164,8 +164,8 @@ pub fn record(
 ) -> Result<Digest, Error> {
     let started_at = clock::wall();
     let (root, tree) = upload(service, project, graph, context, notices)?;
-    let graph = graph::decode(graph);
-    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    let graph =
+        graph::decode(graph).map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     set_code(project, &graph, context, root, tree, started_at);
     Ok(root)
 }
@@ -222,18 +222,8 @@ pub fn upload(
         notices.warn(line);
     }
 
-    let upload = |snapshot: &CodeSnapshot| {
-        let mut stored = (Digest::default(), Tree::default());
-        service.upload(&|_| {}, &mut |sink| {
-            snapshot
-                .write(sink)
-                .map(|written| stored = (written.reference.root, written.tree))
-        })?;
-        Ok::<_, Error>(stored)
-    };
-
     for _ in 1..UPLOAD_ATTEMPTS {
-        match upload(&snapshot) {
+        match upload_once(service, &snapshot) {
             // A file changed during the upload.
             Err(error) if error.code == Code::BadProject => {
                 snapshot = CodeSnapshot::list(project, graph, context)?;
@@ -241,14 +231,25 @@ pub fn upload(
             uploaded => return uploaded,
         }
     }
-    upload(&snapshot)
+    upload_once(service, &snapshot)
+}
+
+fn upload_once(service: &dyn RunService, snapshot: &CodeSnapshot) -> Result<(Digest, Tree), Error> {
+    let mut stored = (Digest::default(), Tree::default());
+    service.upload(&|_| {}, &mut |sink| {
+        let written = snapshot.write(sink)?;
+        stored = (written.reference.root, written.tree);
+        Ok(())
+    })?;
+    Ok(stored)
 }
 
 /// `a, b and 3 more`; None if there are no paths.
 pub fn list_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Option<String> {
     let mut paths = paths.into_iter();
-    let names = paths.by_ref().take(LISTED_PATHS_MAX);
-    let names: Vec<String> = names
+    let names: Vec<String> = paths
+        .by_ref()
+        .take(LISTED_PATHS_MAX)
         .map(|path| escape_invisible(&path.as_ref().to_string_lossy()))
         .collect();
     let more = match paths.count() {
@@ -261,8 +262,8 @@ pub fn list_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Option<S
 /// Rejects a graph whose functions are defined next to a program outside the project, because its
 /// steps only get a copy of the project.
 pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
-    let graph = graph::decode(graph);
-    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    let graph =
+        graph::decode(graph).map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     for task in &graph.tasks {
         let Function::Process(TaskCommand::Python(function)) = &task.function else {
             continue;
@@ -273,16 +274,13 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
             .iter()
             .find(|(name, _)| name == PYTHON_PATH_VARIABLE);
         let module = function.path.split([':', '.']).next().unwrap_or_default();
-        let has = |dir: &Path| {
-            let dir = project.root().join(dir);
-            dir.join(module).is_dir() || dir.join(format!("{module}.py")).is_file()
-        };
+
         let dirs = module_path
             .into_iter()
             .flat_map(|(_, dirs)| dirs.split(':').map(Path::new));
         let first = std::iter::once(Path::new(""))
             .chain(dirs)
-            .find(|dir| has(dir));
+            .find(|dir| contains_module(&project.root().join(dir), module));
         if let Some(dir) = first.filter(|dir| dir.is_absolute()) {
             let dir = escape_invisible(&dir.to_string_lossy());
             let message = format!(
@@ -295,6 +293,10 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+fn contains_module(dir: &Path, module: &str) -> bool {
+    dir.join(module).is_dir() || dir.join(format!("{module}.py")).is_file()
 }
 
 fn listing_error(error: &git2::Error) -> Error {

@@ -18,21 +18,16 @@ pub fn template(source: PipelineSource) -> PipelineSource {
 
 /// The pipeline's `name`, else its name in a Python program, else the stem of its file.
 pub fn default_name(source: &PipelineSource, pipeline: &CompiledPipeline) -> String {
-    let in_program = source.python.as_ref().map(|python| &python.name);
-    let mut names = std::iter::once(&pipeline.context.pipeline_name).chain(in_program);
-    let stem = || {
-        source
-            .file
-            .file_stem()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned()
-    };
-
-    names
-        .find(|name| !name.is_empty())
-        .cloned()
-        .unwrap_or_else(stem)
+    if !pipeline.context.pipeline_name.is_empty() {
+        return pipeline.context.pipeline_name.clone();
+    }
+    if let Some(python) = &source.python
+        && !python.name.is_empty()
+    {
+        return python.name.clone();
+    }
+    let stem = source.file.file_stem().unwrap_or_default();
+    stem.to_string_lossy().into_owned()
 }
 
 impl SubmissionBuilder<'_> {

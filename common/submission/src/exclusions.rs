@@ -23,11 +23,12 @@ impl<'a> Exclusions<'a> {
         let defaults = graph
             .parameters
             .iter()
-            .filter(|parameter| parameter.kind.is_data());
-        let defaults = defaults
+            .filter(|parameter| parameter.kind.is_data())
             .filter_map(|parameter| data_path(project, &parameter.default.as_ref()?.as_text()?));
-        let data = defaults.chain(context.data_paths.values().cloned());
-        let data = data.map(|path| project.root().join(path)).collect();
+        let data = defaults
+            .chain(context.data_paths.values().cloned())
+            .map(|path| project.root().join(path))
+            .collect();
         Exclusions {
             project,
             secrets: secret_paths(project, graph),
@@ -37,10 +38,15 @@ impl<'a> Exclusions<'a> {
 
     /// Whether a file contains secrets, or is an export of one of this directory's runs.
     pub fn is_private(&self, path: &Path) -> bool {
-        let is_run = |name| self.project.state().join("runs").join(name).is_dir();
-        self.secrets.iter().any(|secrets| path.starts_with(secrets))
-            || path.extension().is_some_and(|extension| extension == "tar")
-                && path.file_stem().is_some_and(is_run)
+        self.secrets.iter().any(|secrets| path.starts_with(secrets)) || self.is_exported_run(path)
+    }
+
+    fn is_exported_run(&self, path: &Path) -> bool {
+        let is_archive = path.extension().is_some_and(|extension| extension == "tar");
+        is_archive
+            && path
+                .file_stem()
+                .is_some_and(|run| self.project.state().join("runs").join(run).is_dir())
     }
 
     pub(crate) fn is_data(&self, path: &Path) -> bool {
@@ -51,7 +57,7 @@ impl<'a> Exclusions<'a> {
 /// The files and directories in which the steps of a graph look up their secrets.
 fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
     let all = graph.tasks.iter().flat_map(|task| task.secrets.all());
-    let paths = all.filter_map(|(source, name)| match source {
+    let declared = all.filter_map(|(source, name)| match source {
         SecretSource::Dotenv { file } => Some(project.root().join(file)),
         SecretSource::Files { folder } if !folder.is_empty() => {
             let dir = project.root().join(folder);
@@ -63,7 +69,7 @@ fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
         }
         _ => None,
     });
-    let paths: BTreeSet<PathBuf> = paths.collect();
+    let paths: BTreeSet<PathBuf> = declared.collect();
 
     // A symlink may point to another file of the project.
     let real = paths.iter().filter_map(|path| path.canonicalize().ok());

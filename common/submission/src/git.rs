@@ -29,7 +29,7 @@ impl CodeLookup {
     pub fn start(dir: &Path) -> CodeLookup {
         let (sender, found) = channel();
         let own_dir = dir.to_owned();
-        // Sending fails if nobody has waited for the result.
+        // Sending fails if the lookup was dropped or has timed out, which is harmless.
         let look_up = move || {
             let _ = sender.send(read_identity(&own_dir, true));
         };
@@ -87,12 +87,7 @@ impl Checkout {
         let inside = dir.strip_prefix(top).ok()?;
 
         // libgit2 reads neither split nor sparse indexes.
-        let index = repository.index().or_else(|_| {
-            let mut index = Index::new()?;
-            index
-                .read_tree(&repository.head()?.peel_to_tree()?)
-                .map(|()| index)
-        });
+        let index = repository.index().or_else(|_| index_of_head(&repository));
         let mut tracked = HashSet::new();
         let mut submodules = HashSet::new();
         for entry in index.iter().flat_map(Index::iter) {
@@ -113,8 +108,8 @@ impl Checkout {
         let global = repository
             .config()
             .and_then(|config| config.get_path("core.excludesFile"))
-            .ok();
-        let global = global.or_else(ignore::gitignore::gitconfig_excludes_path);
+            .ok()
+            .or_else(ignore::gitignore::gitconfig_excludes_path);
         let excludes = global
             .into_iter()
             .chain([repository.commondir().join("info/exclude")]);
@@ -144,6 +139,13 @@ impl Checkout {
         let ignored = self.repository.is_path_ignored(self.inside.join(path));
         ignored.unwrap_or(true)
     }
+}
+
+/// An in-memory index with the files of the commit that is checked out.
+fn index_of_head(repository: &Repository) -> Result<Index, git2::Error> {
+    let mut index = Index::new()?;
+    index.read_tree(&repository.head()?.peel_to_tree()?)?;
+    Ok(index)
 }
 
 /// The repository that contains a directory; None if it ignores the directory.
@@ -205,26 +207,21 @@ impl Head {
 
 /// Whether the repository around `dir` tracks `path`, or anything below it.
 pub fn tracks(dir: &Path, path: &Path) -> bool {
-    let is_tracked = || {
-        let repository = Repository::discover(dir).ok()?;
-        let inside = path.strip_prefix(repository.workdir()?).ok()?;
-        let Ok(index) = repository.index() else {
-            // libgit2 reads neither split nor sparse indexes.
-            return Some(
-                repository
-                    .head()
-                    .ok()?
-                    .peel_to_tree()
-                    .ok()?
-                    .get_path(inside)
-                    .is_ok(),
-            );
-        };
+    try_tracks(dir, path).unwrap_or(false)
+}
 
-        // Joining "" appends the slash that keeps `.dagmar` from matching `.dagmar.yaml`.
-        Some(index.get_path(inside, 0).is_some() || index.find_prefix(inside.join("")).is_ok())
+/// None if the path is in no readable repository.
+fn try_tracks(dir: &Path, path: &Path) -> Option<bool> {
+    let repository = Repository::discover(dir).ok()?;
+    let inside = path.strip_prefix(repository.workdir()?).ok()?;
+    let Ok(index) = repository.index() else {
+        // libgit2 reads neither split nor sparse indexes.
+        let tree = repository.head().ok()?.peel_to_tree().ok()?;
+        return Some(tree.get_path(inside).is_ok());
     };
-    is_tracked().unwrap_or(false)
+
+    // Joining "" appends the slash that keeps `.dagmar` from matching `.dagmar.yaml`.
+    Some(index.get_path(inside, 0).is_some() || index.find_prefix(inside.join("")).is_ok())
 }
 
 /// A name that identifies the project in `dir`, and is the same in all clones of a repository.
@@ -245,9 +242,13 @@ fn host_and_path(url: &str) -> String {
         Some((_, rest)) => rest.split_once('/'),
         None => url.split_once(':'),
     };
-    let (host, path) = parts.unwrap_or(("", url));
-    let host = host.rsplit_once('@').map_or(host, |(_user, host)| host);
-    let host = host.rsplit_once(':').map_or(host, |(host, _port)| host);
+    let (authority, path) = parts.unwrap_or(("", url));
+    let address = authority
+        .rsplit_once('@')
+        .map_or(authority, |(_user, address)| address);
+    let host = address
+        .rsplit_once(':')
+        .map_or(address, |(host, _port)| host);
     format!("{host}/{}", path.trim_matches('/').trim_end_matches(".git"))
 }
 

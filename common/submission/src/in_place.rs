@@ -70,10 +70,14 @@ fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
         }
         CompositeMode::Parallel { branches, .. } => {
             let mut seen = BTreeSet::new();
-            let mut names = branches
-                .iter()
-                .flat_map(|branch| written_files(graph, branch.body, &constants));
-            names.find(|name| !seen.insert(name.clone()))
+            for branch in branches {
+                for name in written_files(graph, branch.body, &constants) {
+                    if !seen.insert(name.clone()) {
+                        return Some(name);
+                    }
+                }
+            }
+            None
         }
         _ => None,
     }
@@ -111,12 +115,12 @@ fn written_files(
             let composite = graph.composite(composite);
             let mut constants = constants.clone();
             // Each use of a section can pass other values.
-            if !composite.is_numbered()
-                || !composite
+            let has_constant_items = composite.is_numbered()
+                && composite
                     .referenced_names()
                     .iter()
-                    .all(|name| constants.contains(name))
-            {
+                    .all(|name| constants.contains(name));
+            if !has_constant_items {
                 for name in composite.frame_names().iter() {
                     constants.remove(name);
                 }
@@ -132,7 +136,7 @@ fn written_files(
     files.collect()
 }
 
-/// The name, if it is that of the same file in every frame.
+/// Returns `name` if it refers to the same single file in every frame.
 fn constant_name(task: &Task, name: &str, constants: &BTreeSet<&str>) -> Option<String> {
     let is_constant = |name| task.argument(name).is_none() && constants.contains(name);
     let is_one_file = is_literal(&Template(name).filled_with("x"));

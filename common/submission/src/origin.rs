@@ -1,4 +1,4 @@
-//! Whose word the record of a run is (decision 0095).
+//! Decides whether the file names in the record of a run can be trusted (decision 0095).
 //!
 //! A record names files: the pipeline, the program that built it, and the configuration. They may
 //! be opened only if the caller has named them, and [`OwnRecord`] is the proof of that.
@@ -80,8 +80,10 @@ impl<'a> Origin<'a> {
         }
 
         let program = context.python_pipeline.as_ref();
-        let search_path = program.and_then(|program| program.search_path.as_deref());
-        let mut search_path = search_path.unwrap_or_default().split(':');
+        let mut search_path = program
+            .and_then(|program| program.search_path.as_deref())
+            .unwrap_or_default()
+            .split(':');
         if !is_project_file(root, &context.pipeline_file)
             || !search_path.all(|directory| is_project_file(root, directory))
         {

@@ -31,8 +31,10 @@ impl ProjectDir {
             let message = format!("cannot determine the working directory: {error}");
             Error::new(Code::Storage, message).with_help("cd to an existing directory")
         })?;
-        let name = std::env::var_os("DAGMAR_DIR").filter(|name| !name.is_empty());
-        let name = name.map(check_name).transpose()?;
+        let name = std::env::var_os("DAGMAR_DIR")
+            .filter(|name| !name.is_empty())
+            .map(check_name)
+            .transpose()?;
         Ok(ProjectDir::new(
             &root,
             name.as_ref().and_then(|name| name.to_str()),

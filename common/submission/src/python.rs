@@ -81,23 +81,15 @@ impl PythonLoader {
             source.rejects_undeclared = true;
         }
 
-        let signature =
-            reply["signature"]
-                .as_object()
-                .into_iter()
-                .flatten()
-                .map(|(name, parameter)| {
-                    let annotation = text(&parameter["annotation"]);
-                    let default = text(&parameter["default"]);
-                    (
-                        name.clone(),
-                        PythonParameter {
-                            annotation,
-                            default,
-                        },
-                    )
-                });
-        Ok(signature.collect())
+        let mut signature = PythonSignature::new();
+        for (name, declared) in reply["signature"].as_object().into_iter().flatten() {
+            let parameter = PythonParameter {
+                annotation: text(&declared["annotation"]),
+                default: text(&declared["default"]),
+            };
+            signature.insert(name.clone(), parameter);
+        }
+        Ok(signature)
     }
 
     /// The messages are files, because the program may print or read anything.
@@ -107,9 +99,9 @@ impl PythonLoader {
             library,
         } = self.runtime()?;
         let parent = self.dir()?;
-        let dir = tempfile::tempdir_in(parent);
-        let dir = dir.map_err(|error| Error::storage("write to", parent, &error))?;
-        let dir = dir.path();
+        let temp_dir = tempfile::tempdir_in(parent)
+            .map_err(|error| Error::storage("write to", parent, &error))?;
+        let dir = temp_dir.path();
         files::replace(&dir.join("request.json"), request.to_string().as_bytes())?;
         let program = program.display();
         let python = interpreter.display();

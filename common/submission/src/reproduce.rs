@@ -42,8 +42,8 @@ impl SubmissionBuilder<'_> {
         Ok(builder.with_code(pipeline)?)
     }
 
-    /// The newest successful runs of this project, without reproductions. Unless `pipeline` names
-    /// one, they are those of `file`, and those whose own pipeline files can be used.
+    /// The newest successful runs of this project, without reproductions. Without `pipeline`, a run
+    /// counts only if it was compiled from `file`, or if its own pipeline file can be used.
     pub fn last_runs(
         &self,
         count: usize,

@@ -266,25 +266,20 @@ impl SubmissionBuilder<'_> {
 
         // A value that came from a default follows the pipeline's current default.
         let declared = recorded.decode_graph()?.parameters;
-        let default = |name: &str| {
-            declared
-                .iter()
-                .find(|parameter| parameter.name == name)?
-                .default
-                .as_ref()
-        };
+
         source::inherit_parameters(&mut source, record, |name, value| {
-            default(name) != Some(value)
+            let parameter = declared.iter().find(|parameter| parameter.name == name);
+            parameter.and_then(|parameter| parameter.default.as_ref()) != Some(value)
         });
         let loaded = builder.load(&mut source).map_err(RetryRequestError::Other);
-        let pipeline =
-            loaded.and_then(|()| builder.compile(&source).map_err(RetryRequestError::Invalid));
-        let pipeline = pipeline.inspect_err(|_| {
-            let run = shell_quote(record.run_id.as_str());
-            self.notices.info(format!(
-                "dagmar retry {run} --original    ignores the working tree"
-            ));
-        })?;
+        let pipeline = loaded
+            .and_then(|()| builder.compile(&source).map_err(RetryRequestError::Invalid))
+            .inspect_err(|_| {
+                let run = shell_quote(record.run_id.as_str());
+                self.notices.info(format!(
+                    "dagmar retry {run} --original    ignores the working tree"
+                ));
+            })?;
         let mut current = builder.with_code(pipeline)?;
 
         // All generations log to one MLflow run.
@@ -304,10 +299,12 @@ fn name_a_file_help(run: &RunId) -> String {
     format!("dagmar retry {run} FILE    retries with that pipeline")
 }
 
+/// Whether a run belongs to the project in `root`.
+///
 /// Many projects have a `pipeline.yaml`, so the file name alone proves nothing.
 fn is_in_project(root: &Path, run: OwnRecord<'_>) -> bool {
     let context = run.context();
     context.project == git::project_name(root)
         || pipeline_files::is_project_of(root, run)
-        || context.snapshot().is_none() && root.join(&context.pipeline_file).is_file()
+        || (context.snapshot().is_none() && root.join(&context.pipeline_file).is_file())
 }

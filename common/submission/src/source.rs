@@ -131,12 +131,13 @@ pub struct Overrides {
 
 /// A pipeline with the parameters and the configuration from `overrides` and the environment.
 pub fn pipeline(project: &ProjectDir, file: PipelineFile, overrides: Overrides) -> PipelineSource {
-    let from_environment = || setting("PARAMETERS_FILE").map(PathBuf::from);
     PipelineSource {
         file: file.path,
         text: file.text,
         python: file.python,
-        parameters_file: overrides.parameters_file.or_else(from_environment),
+        parameters_file: overrides
+            .parameters_file
+            .or_else(|| setting("PARAMETERS_FILE").map(PathBuf::from)),
         arguments: overrides.parameters,
         environment: environment(),
         configuration: configuration(project, overrides.configuration_file.as_deref()),
@@ -226,9 +227,12 @@ impl SubmissionBuilder<'_> {
     }
 }
 
-/// Adds the logical time of an earlier run, and its parameters with lower precedence than `-p` and the environment:
-/// those that the user set explicitly, and the others that `should_inherit` accepts unless a parameters file
-/// replaces them. Hidden parameters are constants of the earlier pipeline, and stay there.
+/// Adds the logical time and the parameters of an earlier run. `-p` and the environment override
+/// these parameters.
+///
+/// A parameter that the user set explicitly is inherited. Any other is inherited only if there is
+/// no parameters file and `should_inherit` accepts it. Hidden parameters are constants of the
+/// earlier pipeline, and are never inherited.
 pub fn inherit_parameters(
     source: &mut PipelineSource,
     record: &RunRecord,
@@ -246,7 +250,7 @@ pub fn inherit_parameters(
     let inherited = record.initial_parameters.iter().filter(|(name, value)| {
         !OutputKind::File.matches(name)
             && !parameter::is_hidden(name)
-            && (is_explicit(name) || !has_file && should_inherit(name, value))
+            && (is_explicit(name) || (!has_file && should_inherit(name, value)))
     });
     source.inherited = inherited.cloned().collect();
     source.scheduled_time = record.context.scheduled_time;
@@ -259,9 +263,10 @@ pub fn configuration(project: &ProjectDir, file: Option<&Path>) -> Configuration
     let file = file
         .map(Path::to_owned)
         .or_else(|| setting("CONFIGURATION_FILE").map(Into::into));
-    let exists = |name: &&str| project.root().join(name).is_file();
-    let [default, fallback] =
-        DEFAULT_CONFIGURATION_FILES.map(|name| Some(name).filter(exists).map(PathBuf::from));
+    let [default, fallback] = DEFAULT_CONFIGURATION_FILES.map(|name| {
+        let exists = project.root().join(name).is_file();
+        exists.then(|| PathBuf::from(name))
+    });
     let mut files: Vec<PathBuf> = file.or(default).into_iter().chain(fallback).collect();
     files.dedup();
     ConfigurationSource {
@@ -298,8 +303,8 @@ pub fn environment() -> Vec<(String, String)> {
     let all = std::env::vars_os();
     let text = all.filter_map(|(n, v)| Some((n.into_string().ok()?, v.into_string().ok()?)));
     let variables = text.filter(|(name, _)| parameter::is_variable(name));
-    let outer = std::env::var_os("DAGMAR_PARAMETERS").and_then(|path| std::fs::read(path).ok());
-    let outer = outer
+    let outer = std::env::var_os("DAGMAR_PARAMETERS")
+        .and_then(|path| std::fs::read(path).ok())
         .and_then(|json| serde_json::from_slice(&json).ok())
         .unwrap_or_default();
     variables

@@ -27,30 +27,11 @@ pub(super) fn plan<'t>(
     let links = links::resolve(spec, names, report);
     let start = spec
         .start_at
-        .map(|start| (start, find_start(spec, start, names, report)));
+        .and_then(|name| find_start(spec, name, names, report));
     let steps = &spec.steps;
-    let mut reached: Vec<Option<Link>> = vec![None; names.count()];
-    for link in links.all().iter().filter(|link| is_chain_link(link)) {
-        reached[link.to.0 as usize].get_or_insert(*link);
-    }
-
-    let heads: Vec<bool> = steps
-        .iter()
-        .enumerate()
-        .map(|(index, step)| {
-            let is_start = match start {
-                Some((_, start)) => start == Some(node_at(index)),
-                None => reached[index].is_none(),
-            };
-            let depends_on_states_only = step.states().next().is_some() && reached[index].is_none();
-            let heads =
-                is_start || step.needs.is_some() || step.is_finalizer() || depends_on_states_only;
-            !step.kind.is_terminal() && heads
-        })
-        .collect();
+    let heads = find_heads(spec, start, &links);
     let order = cycle::topological_order(&links);
     cycle::report(steps, &links, &order, report);
-    let start = start.and_then(|(_, start)| start);
 
     // A `start_at` on a cycle has a predecessor too, but the cycle was already reported.
     let free_start = start.filter(|start| order.contains(start));
@@ -75,6 +56,28 @@ pub(super) fn plan<'t>(
         unreachable,
         edges,
     }
+}
+
+/// For each declared step, whether it starts a chain. `start` is the step of a valid `start_at`.
+fn find_heads(spec: &SectionSpec<'_>, start: Option<NodeNo>, links: &Links) -> Vec<bool> {
+    let mut is_reached = vec![false; links.node_count()];
+    for link in links.all().iter().filter(|link| is_chain_link(link)) {
+        is_reached[link.to.0 as usize] = true;
+    }
+
+    let mut heads = Vec::with_capacity(spec.steps.len());
+    for (index, step) in spec.steps.iter().enumerate() {
+        let is_start = if spec.start_at.is_some() {
+            start == Some(node_at(index))
+        } else {
+            !is_reached[index]
+        };
+        let depends_on_states_only = step.states().next().is_some() && !is_reached[index];
+        let is_head =
+            is_start || step.needs.is_some() || step.is_finalizer() || depends_on_states_only;
+        heads.push(is_head && !step.kind.is_terminal());
+    }
+    heads
 }
 
 fn find_start(
@@ -186,11 +189,10 @@ fn assign_chains(
             chains[index] = Chain::Of(*node);
         }
         let chain = chains[index];
-        for link in links
-            .outgoing(*node)
-            .iter()
-            .filter(|link| is_chain_link(link))
-        {
+        for link in links.outgoing(*node) {
+            if !is_chain_link(link) {
+                continue;
+            }
             let target = link.to.0 as usize;
             let Some(step) = steps.get(target).filter(|step| !step.kind.is_terminal()) else {
                 continue;

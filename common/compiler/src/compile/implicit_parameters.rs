@@ -4,7 +4,7 @@ use dagmar_common::graph::{Graph, OBJECT_PARAMETER, Parameter, ParameterKind};
 use dagmar_common::partition::Period;
 use dagmar_common::value::Value;
 
-/// Adds those that the pipeline does not declare itself.
+/// Adds the implicit parameters that the pipeline does not declare itself.
 pub(super) fn declare(graph: &mut Graph) {
     let implicit = |name: String, kind, description: String| Parameter {
         name,

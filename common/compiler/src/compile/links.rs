@@ -121,12 +121,7 @@ fn resolve_needs<'t>(
                 let message = format!("step `{name}` needs itself");
                 report.error(DiagnosticCode::Needs, span, message);
             }
-            Some(from)
-                if spec
-                    .steps
-                    .get(from.0 as usize)
-                    .is_none_or(|step| step.kind.is_terminal()) =>
-            {
+            Some(from) if is_terminal(spec, from) => {
                 report_needed_terminal(&name, *need, report);
             }
             Some(from) => {
@@ -163,27 +158,20 @@ fn resolve_states<'t>(
     };
     let span = condition.span;
     for name in &condition.references.steps {
-        let is_step = |from: &NodeNo| {
-            let found = spec.steps.get(from.0 as usize);
-            found.is_some_and(|found| !found.kind.is_terminal())
-        };
         let referrer = format!("`when` of `{}` refers to", sanitize(step.name.value));
-        match names.declared(name).filter(is_step) {
+        match names
+            .declared(name)
+            .filter(|from| !is_terminal(spec, *from))
+        {
             None => names.report_unknown(&referrer, Spanned { value: name, span }, report),
             Some(from) if from == node => {
                 let message = format!("{referrer} its own state");
                 report.error(DiagnosticCode::Condition, span, message);
             }
             Some(from) => {
-                // A finalizer may also list it in `needs`.
-                let is_known =
-                    |link: &Link| (link.from, link.kind, link.to) == (from, EdgeKind::State, node);
-                if !links
-                    .iter()
-                    .rev()
-                    .take_while(|link| link.to == node)
-                    .any(is_known)
-                {
+                // The link exists already if a finalizer also lists the step in `needs`.
+                let mut own_links = links.iter().rev().take_while(|link| link.to == node);
+                if !own_links.any(|link| link.from == from && link.kind == EdgeKind::State) {
                     links.push(Link {
                         from,
                         kind: EdgeKind::State,
@@ -194,6 +182,13 @@ fn resolve_states<'t>(
             }
         }
     }
+}
+
+/// Whether a node is a declared terminal, or an implied one, which is not in `spec.steps`.
+fn is_terminal(spec: &SectionSpec<'_>, node: NodeNo) -> bool {
+    spec.steps
+        .get(node.0 as usize)
+        .is_none_or(|step| step.kind.is_terminal())
 }
 
 fn report_needed_terminal(step: &str, need: Spanned<&str>, report: &mut Report<'_>) {

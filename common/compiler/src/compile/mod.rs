@@ -265,7 +265,7 @@ fn lower_condition(
 }
 
 fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
-    // A dynamic section does not exist yet.
+    // Only a dynamic composite has no branch, and it does not use `body`.
     let body = branches.first().map_or(SectionNo(0), |branch| branch.body);
     match spec {
         ModeSpec::Map {

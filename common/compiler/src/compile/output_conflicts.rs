@@ -20,12 +20,11 @@ pub(super) fn check(
     report: &mut Report<'_>,
 ) {
     let mut writers: BTreeMap<&str, BTreeSet<NodeNo>> = BTreeMap::new();
-    // A step with a condition may be one arm of an either/or.
-    for (index, step) in steps
-        .iter()
-        .enumerate()
-        .filter(|(_, step)| step.condition.is_none())
-    {
+    for (index, step) in steps.iter().enumerate() {
+        // A step with a condition may be one arm of an either/or, which is not a conflict.
+        if step.condition.is_some() {
+            continue;
+        }
         let mut names = BTreeSet::new();
         collect_returned(&step.kind, &mut names);
         for name in names {

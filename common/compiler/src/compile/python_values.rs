@@ -18,15 +18,27 @@ use dagmar_common::value::Value;
 
 use crate::diagnostic::{DiagnosticCode, Report};
 
-type Place = (SectionNo, NodeNo);
+/// The position of a step in the graph.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    section: SectionNo,
+    node: NodeNo,
+}
+
+/// One entry in the `returns` of a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ReturnEntry {
+    place: Place,
+    index: usize,
+}
 
 /// Where a value comes from. The default is text.
 #[derive(Clone, Debug, Default)]
 struct Origin {
     is_python: bool,
     /// The entries of `returns` whose encoding is not declared.
-    producers: Vec<(Place, usize)>,
-    /// The number of lists into which maps have collected what these return.
+    producers: Vec<ReturnEntry>,
+    /// How deeply maps have nested the values of `producers` in lists.
     depth: u32,
 }
 
@@ -36,7 +48,7 @@ struct Flow<'g> {
     graph: &'g Graph,
     /// What the steps of each section write.
     outputs: Vec<Origins>,
-    /// The scopes are those of a run, with an index into this in place of each value.
+    /// The analysis reuses the [`Scope`] of a run, with an index into this list as each value.
     origins: Vec<Origin>,
     remaining_names: usize,
     findings: Findings,
@@ -44,10 +56,11 @@ struct Flow<'g> {
 
 #[derive(Default)]
 struct Findings {
-    /// For every step that runs Python.
+    /// For each step that runs Python, the names of the values that it must not convert from text.
     steps: BTreeMap<Place, Vec<String>>,
     generated_sections: Vec<(CompositeNo, Vec<String>)>,
-    iterated: BTreeSet<(Place, usize)>,
+    /// The returned values that a map iterates over.
+    iterated: BTreeSet<ReturnEntry>,
 }
 
 pub(super) fn annotate(graph: &mut Graph, report: &mut Report<'_>) {
@@ -83,11 +96,16 @@ impl<'g> Flow<'g> {
             findings: Findings::default(),
         };
 
-        // A section comes after its parent.
+        // Go backwards: a section comes after its parent, whose outputs include the section's.
         for number in (0..graph.sections.len() as u32).rev().map(SectionNo) {
             let nodes = in_order(graph.section(number)).into_iter();
             let outputs = nodes
-                .flat_map(|node| flow.written_by((number, node)))
+                .flat_map(|node| {
+                    flow.written_by(Place {
+                        section: number,
+                        node,
+                    })
+                })
                 .collect();
             flow.outputs[number.0 as usize] = outputs;
         }
@@ -100,8 +118,8 @@ impl<'g> Flow<'g> {
             .parameters
             .iter()
             .map(|parameter| (&parameter.name, Origin::default()));
-        let initial = declared.chain(inherited.iter().map(|name| (name, python.clone())));
-        let initial = initial
+        let initial = declared
+            .chain(inherited.iter().map(|name| (name, python.clone())))
             .map(|(name, origin)| (name.as_str().into(), origin))
             .collect();
         let overlay = flow.add(ValueView::default(), 0, initial);
@@ -116,7 +134,7 @@ impl<'g> Flow<'g> {
     }
 
     fn written_by(&self, place: Place) -> Origins {
-        match self.graph.section(place.0).kind(place.1) {
+        match self.graph.section(place.section).kind(place.node) {
             NodeKind::Task(task) => returned_by(self.graph.task(task), place),
             NodeKind::Composite(composite) => self.merged_by(self.graph.composite(composite)),
             _ => Origins::new(),
@@ -126,10 +144,10 @@ impl<'g> Flow<'g> {
     fn merged_by(&self, composite: &Composite) -> Origins {
         let mut merged = Origins::new();
         let sections = composite.sections();
-        for (name, origin) in sections
+        let outputs = sections
             .iter()
-            .flat_map(|section| &self.outputs[section.0 as usize])
-        {
+            .flat_map(|section| &self.outputs[section.0 as usize]);
+        for (name, origin) in outputs {
             let entry = merged.entry(name.clone()).or_default();
             entry.is_python |= origin.is_python;
             let depth = origin.depth + u32::from(composite.is_map());
@@ -149,6 +167,10 @@ impl<'g> Flow<'g> {
         let mut views = vec![ValueView::default(); section.len() as usize];
         let mut final_view = None;
         for node in in_order(section) {
+            let place = Place {
+                section: number,
+                node,
+            };
             let mut view = std::mem::take(&mut views[node.0 as usize]);
             if graph
                 .condition(number, node)
@@ -166,14 +188,12 @@ impl<'g> Flow<'g> {
                 base: Some(base.clone()),
             };
             match section.kind(node) {
-                NodeKind::Task(task) => {
-                    self.visit_task((number, node), graph.task(task), &scope)?
-                }
+                NodeKind::Task(task) => self.visit_task(place, graph.task(task), &scope)?,
                 NodeKind::Composite(composite) => self.visit_composite(composite, scope)?,
                 _ => {}
             }
 
-            let written = self.written_by((number, node));
+            let written = self.written_by(place);
             let view = self.add(view, section.rank(node), written);
             for target in section.edges(node).targets {
                 views[target.0 as usize] = views[target.0 as usize].join(&view);
@@ -211,8 +231,9 @@ impl<'g> Flow<'g> {
             }
             CompositeMode::Loop { body, .. } => {
                 // A name that the first iteration gets from outside keeps that origin.
-                let earlier = self.outputs[body.0 as usize].iter();
-                let earlier = earlier.filter(|(name, _)| scope.get(name).is_none());
+                let earlier = self.outputs[body.0 as usize]
+                    .iter()
+                    .filter(|(name, _)| scope.get(name).is_none());
                 given.extend(earlier.map(|(name, origin)| (name.clone(), origin.clone())));
             }
             CompositeMode::Parallel { .. } | CompositeMode::Conditional { .. } => {}
@@ -228,10 +249,10 @@ impl<'g> Flow<'g> {
             self.findings.generated_sections.push((number, names));
         }
 
-        composite
-            .sections()
-            .into_iter()
-            .try_for_each(|body| self.visit_section(body, &frame))
+        for body in composite.sections() {
+            self.visit_section(body, &frame)?;
+        }
+        Some(())
     }
 
     fn of_arguments(&self, arguments: &[StepArgument], scope: &Scope) -> Origins {
@@ -263,7 +284,9 @@ impl<'g> Flow<'g> {
             given.clear();
             whole.depth += 1;
         }
-        given.extend(items.iterate_as.as_deref().map(|name| (name.into(), whole)));
+        if let Some(name) = items.iterate_as.as_deref() {
+            given.insert(name.into(), whole);
+        }
         given
     }
 
@@ -285,12 +308,13 @@ impl<'g> Flow<'g> {
         Some(identifiers(names.map(|(name, _)| name)))
     }
 
-    fn add(&mut self, view: ValueView, rank: Rank, origins: Origins) -> ValueView {
-        origins.into_iter().fold(view, |view, (name, origin)| {
+    fn add(&mut self, mut view: ValueView, rank: Rank, origins: Origins) -> ValueView {
+        for (name, origin) in origins {
             let index = Value::from_raw_json(self.origins.len().to_string());
             self.origins.push(origin);
-            view.with(&name, rank, index)
-        })
+            view = view.with(&name, rank, index);
+        }
+        view
     }
 
     fn find(&self, scope: &Scope, name: &str) -> Origin {
@@ -319,8 +343,8 @@ impl Findings {
         let mut originals = HashMap::new();
         let mut interned = HashMap::new();
         for (place, names) in self.steps {
-            let section = &mut graph.sections[place.0.0 as usize];
-            let NodeKind::Task(old) = section.kind(place.1) else {
+            let section = &mut graph.sections[place.section.0 as usize];
+            let NodeKind::Task(old) = section.kind(place.node) else {
                 continue;
             };
             let entry = old.0 as usize;
@@ -330,7 +354,7 @@ impl Findings {
             }
 
             for (index, returned) in task.returns.iter_mut().enumerate() {
-                if self.iterated.contains(&(place, index)) {
+                if self.iterated.contains(&ReturnEntry { place, index }) {
                     returned.declared_type = ParameterKind::List;
                 }
             }
@@ -346,7 +370,7 @@ impl Findings {
                 );
                 old
             });
-            section.set_kind(place.1, NodeKind::Task(new));
+            section.set_kind(place.node, NodeKind::Task(new));
         }
     }
 }
@@ -359,7 +383,11 @@ fn returned_by(task: &Task, place: Place) -> Origins {
         let is_undeclared = conversion == Some(ValueConversion::Text)
             && returned.kind == ReturnKind::Value
             && returned.declared_type == ParameterKind::Any;
-        let producers = Vec::from_iter(is_undeclared.then_some((place, index)));
+        let producers = if is_undeclared {
+            vec![ReturnEntry { place, index }]
+        } else {
+            Vec::new()
+        };
         let origin = Origin {
             is_python: conversion.is_some() && !is_text,
             producers,
@@ -379,7 +407,7 @@ fn python_names(origins: Origins) -> Vec<String> {
     )
 }
 
-/// No other name can have an annotation.
+/// Keeps only Python identifiers, because no other name can have a type annotation.
 fn identifiers<'a>(names: impl Iterator<Item = &'a Arc<str>>) -> Vec<String> {
     names
         .filter(|name| PythonFunction::is_identifier(name))

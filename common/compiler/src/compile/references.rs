@@ -26,7 +26,7 @@ struct Providers<'g> {
 }
 
 pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report<'_>) {
-    // A nested or generated pipeline also sees the scope of another one.
+    // A nested or generated pipeline is not checked, because it also sees its parent's scope.
     let is_nested = report.files.as_ref().is_some_and(|files| files.is_nested());
     if steps.is_empty() || is_nested || report.is_dynamic || report.has_errors() {
         return;
@@ -45,8 +45,8 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
         for reference in &step.names {
             let name = reference.value.as_str();
             let is_returned = returned.contains(name);
-            if declared.contains(name) || frame_names.contains(&name) || is_returned && has_upstream
-            {
+            let may_come_from_upstream = is_returned && has_upstream;
+            if declared.contains(name) || frame_names.contains(&name) || may_come_from_upstream {
                 continue;
             }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use cel::objects::Key;
-use cel::{Context, Env, ExecutionError, Value};
+use cel::{Context, DeclarationError, Env, ExecutionError, Value};
 use dagmar_common::python_objects::with_views;
 use dagmar_common::record::NodeStatus;
 use dagmar_common::scope::Scope;
@@ -145,21 +145,20 @@ fn evaluate(
         }
     }
 
-    let states = bindings.states.iter().map(|(name, status)| {
+    let mut states: HashMap<Key, Value> = HashMap::new();
+    for (name, status) in bindings.states {
         let state = Value::from(state_name(*status));
         let fields: HashMap<Key, Value> = HashMap::from([(Key::from("state".to_owned()), state)]);
-        (Key::from(name.clone()), Value::Map(fields.into()))
-    });
-    let states: HashMap<Key, Value> = states.collect();
+        states.insert(Key::from(name.clone()), Value::Map(fields.into()));
+    }
+
     let mut context = Context::with_env(functions.clone());
     context.add_variable_from_value(PARAMETERS, Value::Map(parameters.into()));
     context.add_variable_from_value(STEPS, Value::Map(states.into()));
-    let has_failure = bindings.has_failure;
-    let added = context.add_function("failure", move || has_failure);
-    let added = added.and_then(|()| context.add_function("always", || true));
-    let added = added.and_then(|()| operators::add_functions(&mut context));
-    let meter = added.map_err(|error| EvaluationError::Execution {
-        message: error.to_string(),
+    let meter = add_functions(&mut context, bindings.has_failure).map_err(|error| {
+        EvaluationError::Execution {
+            message: error.to_string(),
+        }
     })?;
 
     let result = context.resolve(&parsed.expression);
@@ -186,6 +185,16 @@ fn evaluate(
             message: error.to_string(),
         }),
     }
+}
+
+/// Registers `failure()`, `always()` and the metered operators.
+fn add_functions(
+    context: &mut Context<'_, '_>,
+    has_failure: bool,
+) -> Result<Arc<operators::Meter>, DeclarationError> {
+    context.add_function("failure", move || has_failure)?;
+    context.add_function("always", || true)?;
+    operators::add_functions(context)
 }
 
 /// The value of `steps.NAME.state` for a status.
@@ -229,14 +238,11 @@ fn to_cel_value(json: &serde_json::Value) -> Value {
             Value::List(items.iter().map(to_cel_value).collect::<Vec<_>>().into())
         }
         serde_json::Value::Object(fields) => {
-            let field = |(name, value)| (Key::from(String::clone(name)), to_cel_value(value));
-            Value::Map(
-                fields
-                    .iter()
-                    .map(field)
-                    .collect::<HashMap<Key, Value>>()
-                    .into(),
-            )
+            let entries: HashMap<Key, Value> = fields
+                .iter()
+                .map(|(name, value)| (Key::from(name.clone()), to_cel_value(value)))
+                .collect();
+            Value::Map(entries.into())
         }
     }
 }

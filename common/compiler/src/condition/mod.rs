@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use cel::common::ast::operators::INDEX;
 use cel::common::ast::{
-    CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, LiteralValue, SelectExpr,
+    CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedEntryExpr, IdedExpr, LiteralValue, SelectExpr,
 };
 use cel::parser::{ParseErrors, Parser};
 use dagmar_common::error::sanitize;
@@ -151,8 +151,9 @@ fn explain_errors(text: &str, errors: &ParseErrors) -> ConditionError {
     }
 
     let positions = errors.errors.iter().map(|error| error.pos);
-    let first = positions.filter(|position| position.0 > 0).min();
-    ConditionError::Syntax(syntax::explain_error(text, first.unwrap_or((1, 1))))
+    let first = positions.filter(|(line, _)| *line > 0).min();
+    let (line, column) = first.unwrap_or((1, 1));
+    ConditionError::Syntax(syntax::explain_error(text, line, column))
 }
 
 struct ReferenceCollector<'a> {
@@ -174,18 +175,9 @@ impl<'a> ReferenceCollector<'a> {
                 Some((base, name)) => self.visit_member(base, name),
                 None => self.walk_call(call),
             },
-            Expr::List(list) => list
-                .elements
-                .iter()
-                .try_for_each(|element| self.walk(element)),
-            Expr::Map(map) => map
-                .entries
-                .iter()
-                .try_for_each(|entry| self.walk_entry(&entry.expr)),
-            Expr::Struct(fields) => fields
-                .entries
-                .iter()
-                .try_for_each(|entry| self.walk_entry(&entry.expr)),
+            Expr::List(list) => self.walk_all(&list.elements),
+            Expr::Map(map) => self.walk_entries(&map.entries),
+            Expr::Struct(fields) => self.walk_entries(&fields.entries),
             Expr::Comprehension(comprehension) => self.walk_comprehension(comprehension),
         }
     }
@@ -220,10 +212,7 @@ impl<'a> ReferenceCollector<'a> {
         if let Some(target) = &call.target {
             self.walk(target)?;
         }
-        for argument in &call.args {
-            self.walk(argument)?;
-        }
-        Ok(())
+        self.walk_all(&call.args)
     }
 
     fn walk_comprehension(
@@ -243,19 +232,29 @@ impl<'a> ReferenceCollector<'a> {
             &comprehension.loop_step,
             &comprehension.result,
         ];
-        let walked = inside.into_iter().try_for_each(|part| self.walk(part));
+        let walked = self.walk_all(inside);
         self.bound.truncate(outer_len);
         walked
     }
 
-    fn walk_entry(&mut self, entry: &'a EntryExpr) -> Result<(), ConditionError> {
-        match entry {
-            EntryExpr::StructField(field) => self.walk(&field.value),
-            EntryExpr::MapEntry(entry) => {
-                self.walk(&entry.key)?;
-                self.walk(&entry.value)
+    fn walk_all(
+        &mut self,
+        expressions: impl IntoIterator<Item = &'a IdedExpr>,
+    ) -> Result<(), ConditionError> {
+        for expression in expressions {
+            self.walk(expression)?;
+        }
+        Ok(())
+    }
+
+    fn walk_entries(&mut self, entries: &'a [IdedEntryExpr]) -> Result<(), ConditionError> {
+        for entry in entries {
+            match &entry.expr {
+                EntryExpr::StructField(field) => self.walk(&field.value)?,
+                EntryExpr::MapEntry(pair) => self.walk_all([&pair.key, &pair.value])?,
             }
         }
+        Ok(())
     }
 
     fn visit_member(&mut self, base: &str, name: &str) -> Result<(), ConditionError> {

@@ -130,7 +130,8 @@ pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<Arc<Meter>,
 
     let loop_meter = meter.clone();
     context.add_function(EACH, move |items: Value| {
-        loop_meter.count_operations(length(&items)).map(|()| items)
+        loop_meter.count_operations(length(&items))?;
+        Ok::<_, ExecutionError>(items)
     })?;
     context.add_function(COPY, count_copies(meter.clone()))?;
     let regex_meter = meter.clone();
@@ -211,9 +212,10 @@ fn replace(expression: &mut IdedExpr) {
         Expr::Unspecified | Expr::Literal(_) | Expr::Ident(_) => {}
         Expr::Select(select) => replace(&mut select.operand),
         Expr::Call(call) => {
-            let is_operator =
-                |(operator, ..): &&(&str, &str, Function)| call.func_name == *operator;
-            if let Some((_, name, _)) = OPERATORS.iter().find(is_operator)
+            let replacement = OPERATORS
+                .iter()
+                .find(|(operator, ..)| call.func_name == *operator);
+            if let Some((_, name, _)) = replacement
                 && !appends_to_accumulator(call)
             {
                 call.func_name = (*name).to_owned();

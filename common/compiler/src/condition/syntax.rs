@@ -33,7 +33,7 @@ pub enum SyntaxError {
 }
 
 /// Explains a syntax error at the given 1-based line and column.
-pub(super) fn explain_error(text: &str, (line, column): (isize, isize)) -> SyntaxError {
+pub(super) fn explain_error(text: &str, line: isize, column: isize) -> SyntaxError {
     let before: usize = text
         .split_inclusive('\n')
         .take(line as usize - 1)

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::graph::{
-    Function, Graph, NodeKind, Notebook, PythonFunction, SecretSource, Section, Shell, Task,
-    TaskCommand,
+    Function, Graph, NodeKind, Notebook, PythonFunction, SecretSource, Shell, Task, TaskCommand,
 };
 use dagmar_common::plugin::Plugin;
 
@@ -51,17 +50,14 @@ impl Configuration {
         let Some(Executor::Mocked(patches)) = &self.executor else {
             return;
         };
-        let is_task = |section: &Section, node| matches!(section.kind(node), NodeKind::Task(_));
-        let tasks: BTreeSet<&str> = graph
-            .sections
-            .iter()
-            .flat_map(|section| {
-                section
-                    .nodes()
-                    .filter(|node| is_task(section, *node))
-                    .map(|node| section.name(node))
-            })
-            .collect();
+        let mut tasks = BTreeSet::new();
+        for section in &graph.sections {
+            for node in section.nodes() {
+                if matches!(section.kind(node), NodeKind::Task(_)) {
+                    tasks.insert(section.name(node));
+                }
+            }
+        }
         for name in patches.keys().filter(|name| !tasks.contains(name.as_str())) {
             let message = format!(
                 "the configuration patches unknown task `{}`",

@@ -116,16 +116,18 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     let container = read_members(&get, &CONTAINER, report);
 
     let overrides = read_overrides(get("overrides"), report);
-    let secrets = read_rows(get("secrets_from_k8s"), key_tables::ARGO_SECRET, report).into_iter();
-    let secrets = secrets
+    let secrets = read_rows(get("secrets_from_k8s"), key_tables::ARGO_SECRET, report)
+        .into_iter()
         .map(|[variable, name, key]| Secret {
             variable,
             name,
             key,
         })
         .collect();
-    let claims = read_rows(get("persistent_volumes"), key_tables::ARGO_VOLUME, report).into_iter();
-    let claims = claims.map(|[name, path]| (name, path)).collect();
+    let claims = read_rows(get("persistent_volumes"), key_tables::ARGO_VOLUME, report)
+        .into_iter()
+        .map(|[name, path]| (name, path))
+        .collect();
     let image = image.text(report)?.value.to_owned();
     Some(ArgoSettings {
         image,
@@ -176,13 +178,15 @@ fn read_members<'t>(
     names: &[(&str, &str)],
     report: &mut Report<'_>,
 ) -> JsonMap<String, Json> {
-    let member = |(option, field): &(&str, &str)| {
-        Some((
-            (*field).to_owned(),
-            kubernetes_pod_options::read(get(option)?, report)?,
-        ))
-    };
-    names.iter().filter_map(member).collect()
+    let mut members = JsonMap::new();
+    for (option, member) in names {
+        if let Some(field) = get(option)
+            && let Some(value) = kubernetes_pod_options::read(field, report)
+        {
+            members.insert((*member).to_owned(), value);
+        }
+    }
+    members
 }
 
 /// Reads a list of mappings that have a string for each of these keys.
@@ -194,24 +198,27 @@ fn read_rows<const N: usize>(
     let Some((field, list)) = field.and_then(|field| Some((field, field.list(report)?))) else {
         return Vec::new();
     };
-    let mut row = |value| {
-        let entry = Field {
-            key: field.key,
-            value,
+    list.iter()
+        .filter_map(|value| read_row(Field { value, ..field }, keys, report))
+        .collect()
+}
+
+fn read_row<const N: usize>(
+    entry: Field<'_>,
+    keys: key_tables::Keys,
+    report: &mut Report<'_>,
+) -> Option<[String; N]> {
+    let fields = Fields::read(entry.map(report)?, keys, "an entry", report);
+    let mut texts = Vec::new();
+    for name in keys.names() {
+        let Some(found) = fields.get(name) else {
+            let message = format!("an entry of `{}` is missing `{name}`", entry.key.value);
+            report.error(DiagnosticCode::MissingKey, entry.span(), message);
+            return None;
         };
-        let fields = Fields::read(entry.map(report)?, keys, "an entry", report);
-        let mut texts = Vec::new();
-        for name in keys.names() {
-            let Some(found) = fields.get(name) else {
-                let message = format!("an entry of `{}` is missing `{name}`", field.key.value);
-                report.error(DiagnosticCode::MissingKey, entry.span(), message);
-                return None;
-            };
-            texts.push(found.text(report)?.value.to_owned());
-        }
-        texts.try_into().ok()
-    };
-    list.iter().filter_map(&mut row).collect()
+        texts.push(found.text(report)?.value.to_owned());
+    }
+    texts.try_into().ok()
 }
 
 impl ArgoSettings {

@@ -32,8 +32,8 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Loc
         .and_then(|options| options.boolean("enable_parallel", report));
     let settings = options
         .as_ref()
-        .map(|options| ContainerSettings::read(options, report));
-    let settings = settings.unwrap_or_default();
+        .map(|options| ContainerSettings::read(options, report))
+        .unwrap_or_default();
     if settings.image.is_none() && settings.run_in_local != Some(true) {
         let message = format!("`type: {NAME}` requires `docker_image`");
         let help = "for example, `docker_image: python:3.12-slim`";
@@ -52,45 +52,32 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Loc
 
 impl ContainerSettings {
     fn read(options: &Fields<'_>, report: &mut Report<'_>) -> ContainerSettings {
-        let image = options.text("docker_image", report);
-        let image = image.filter(|image| {
-            let is_name = is_image(image.value);
-            if !is_name {
-                let message = format!("invalid image name `{}`", sanitize(image.value));
-                report.error(DiagnosticCode::Command, image.span, message);
-            }
-            is_name
-        });
-        let mut entries = |name: &str| {
-            let field = options.non_empty(name);
-            let map = field.and_then(|field| field.map(report));
-            map.into_iter()
-                .flat_map(|map| map.iter())
-                .collect::<Vec<_>>()
-        };
+        let image = read_image(options, report);
+        let variables = options.entries("environment", report);
+        let override_entries = options.entries("overrides", report);
 
-        let variables = entries("environment");
-        let overrides = entries("overrides");
-        let environment = variables
-            .into_iter()
-            .filter(|(name, _)| is_env_name(name.value));
-        let environment = environment.filter_map(|(key, value)| {
-            let text = Field { key, value }.text(report)?;
-            Some((key.value.to_owned(), text.value.to_owned()))
-        });
-        let environment = environment.collect();
-        let overrides = overrides.into_iter().filter_map(|(key, value)| {
-            let map = Field { key, value }.map(report)?;
-            let options = Fields::read(map, key_tables::LOCAL_CONTAINER, "an override", report);
-            Some((
-                key.value.to_owned(),
-                ContainerSettings::read(&options, report),
-            ))
-        });
-        let overrides = overrides.collect();
+        let mut environment = BTreeMap::new();
+        for variable in variables {
+            if is_env_name(variable.key.value)
+                && let Some(text) = variable.text(report)
+            {
+                environment.insert(variable.key.value.to_owned(), text.value.to_owned());
+            }
+        }
+
+        let mut overrides = BTreeMap::new();
+        for entry in override_entries {
+            let Some(map) = entry.map(report) else {
+                continue;
+            };
+            let fields = Fields::read(map, key_tables::LOCAL_CONTAINER, "an override", report);
+            let settings = ContainerSettings::read(&fields, report);
+            overrides.insert(entry.key.value.to_owned(), settings);
+        }
+
         let run_in_local = options.boolean("run_in_local", report);
         ContainerSettings {
-            image: image.map(|image| image.value.to_owned()),
+            image,
             run_in_local,
             environment,
             overrides,
@@ -134,4 +121,14 @@ impl ContainerSettings {
         }
         environment.env.sort();
     }
+}
+
+fn read_image(options: &Fields<'_>, report: &mut Report<'_>) -> Option<String> {
+    let image = options.text("docker_image", report)?;
+    if !is_image(image.value) {
+        let message = format!("invalid image name `{}`", sanitize(image.value));
+        report.error(DiagnosticCode::Command, image.span, message);
+        return None;
+    }
+    Some(image.value.to_owned())
 }

@@ -75,37 +75,29 @@ fn mapping(
     read: fn(Field<'_>, &mut Report<'_>) -> Option<Json>,
     report: &mut Report<'_>,
 ) -> Option<Json> {
-    let entries = field
-        .map(report)?
-        .iter()
-        .map(|(key, value)| Field { key, value });
-    let entries = entries.filter(|entry| !entry.is_empty());
-    Some(
-        entries
-            .filter_map(|entry| Some((entry.key.value, read(entry, report)?)))
-            .collect(),
-    )
+    let mut object = serde_json::Map::new();
+    for entry in field.entries(report)? {
+        if !entry.is_empty()
+            && let Some(value) = read(entry, report)
+        {
+            object.insert(entry.key.value.to_owned(), value);
+        }
+    }
+    Some(object.into())
 }
 
 /// Reads labels. Role labels often have no value, which means the empty string.
 fn labels(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
-    let entries = field
-        .map(report)?
-        .iter()
-        .map(|(key, value)| Field { key, value });
-    let mut value = |entry: Field<'_>| {
+    let mut labels = serde_json::Map::new();
+    for entry in field.entries(report)? {
+        let name = entry.key.value.to_owned();
         if entry.is_empty() {
-            Some("".into())
-        } else {
-            text(entry, report)
+            labels.insert(name, "".into());
+        } else if let Some(value) = text(entry, report) {
+            labels.insert(name, value);
         }
-    };
-
-    Some(
-        entries
-            .filter_map(|entry| Some((entry.key.value, value(entry)?)))
-            .collect(),
-    )
+    }
+    Some(labels.into())
 }
 
 fn text(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {

@@ -165,26 +165,54 @@ impl Configuration {
 
     /// The URL of the store that pods share; defaults to the run log store.
     pub fn shared_store(&self) -> Option<&str> {
-        let named = self.export_target().and_then(|engine| engine.store());
-        let logs = || {
-            self.run_log_store
-                .as_ref()?
-                .location
-                .as_deref()
-                .filter(|url| url.contains("://"))
-        };
-        named.or_else(logs)
+        if let Some(store) = self.export_target().and_then(|engine| engine.store()) {
+            return Some(store);
+        }
+        let location = self.run_log_store.as_ref()?.location.as_deref()?;
+        location.contains("://").then_some(location)
     }
 
     /// A run context with only the selected services.
     pub fn run_context(&self) -> RunContext {
+        let store = |store: &Option<Store>| match store {
+            Some(store) => store.to_config(),
+            None => StoreConfig {
+                kind: "file-system".to_owned(),
+                ..StoreConfig::default()
+            },
+        };
+
+        let (kind, location) = match self.secrets.clone().unwrap_or_default() {
+            SecretSource::Environment { .. } => ("env-secrets", None),
+            SecretSource::Dotenv { file } => ("dotenv", Some(file)),
+            SecretSource::Files { folder } => ("files", Some(folder)),
+            SecretSource::Command { text } => ("command", Some(text)),
+            SecretSource::Plugin(plugin) => ("exec", Some(plugin.type_name())),
+            SecretSource::Aws { location, .. } => ("aws-secrets-manager", Some(location)),
+        };
+
+        RunContext {
+            executor: Some(self.executor_config()),
+            run_log_store: Some(store(&self.run_log_store)),
+            catalog: Some(store(&self.catalog)),
+            secrets: Some(SecretsConfig {
+                kind: kind.to_owned(),
+                location,
+            }),
+            tracker: self.tracker.as_ref().map(Tracker::to_config),
+            notifier: self.notifier.as_ref().map(Notifier::to_config),
+            ..RunContext::default()
+        }
+    }
+
+    fn executor_config(&self) -> ExecutorConfig {
         let local = |kind: &str, enable_parallel: Option<bool>| ExecutorConfig {
             kind: kind.to_owned(),
             enable_parallel: enable_parallel.or(Some(true)),
             ..ExecutorConfig::default()
         };
 
-        let executor = match &self.executor {
+        match &self.executor {
             None => local("local", None),
             Some(Executor::Local(LocalSettings {
                 enable_parallel,
@@ -209,36 +237,6 @@ impl Configuration {
                 ExportTarget::Argo(argo) => argo.to_config(),
                 ExportTarget::StepFunctions(settings) => settings.to_config(),
             },
-        };
-
-        let store = |store: &Option<Store>| match store {
-            Some(store) => store.to_config(),
-            None => StoreConfig {
-                kind: "file-system".to_owned(),
-                ..StoreConfig::default()
-            },
-        };
-
-        let (kind, location) = match self.secrets.clone().unwrap_or_default() {
-            SecretSource::Environment { .. } => ("env-secrets", None),
-            SecretSource::Dotenv { file } => ("dotenv", Some(file)),
-            SecretSource::Files { folder } => ("files", Some(folder)),
-            SecretSource::Command { text } => ("command", Some(text)),
-            SecretSource::Plugin(plugin) => ("exec", Some(plugin.type_name())),
-            SecretSource::Aws { location, .. } => ("aws-secrets-manager", Some(location)),
-        };
-
-        RunContext {
-            executor: Some(executor),
-            run_log_store: Some(store(&self.run_log_store)),
-            catalog: Some(store(&self.catalog)),
-            secrets: Some(SecretsConfig {
-                kind: kind.to_owned(),
-                location,
-            }),
-            tracker: self.tracker.as_ref().map(Tracker::to_config),
-            notifier: self.notifier.as_ref().map(Notifier::to_config),
-            ..RunContext::default()
         }
     }
 

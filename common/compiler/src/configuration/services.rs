@@ -201,8 +201,8 @@ impl<'t> Service<'t> {
                 (*help).to_owned(),
             ),
             None => {
-                let help = did_you_mean(self.kind.value, known.iter().copied());
-                let help = help.unwrap_or_else(|| format!("expected one of: {}", known.join(", ")));
+                let help = did_you_mean(self.kind.value, known.iter().copied())
+                    .unwrap_or_else(|| format!("expected one of: {}", known.join(", ")));
                 (format!("unknown {service} type `{kind}`"), help)
             }
         };
@@ -239,44 +239,47 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
             let settings = ExportTarget::StepFunctions(step_functions::read(service, report)?);
             Some(Executor::ExportTarget(Box::new(settings)))
         }
-        "mocked" => {
-            let options = service.options(key_tables::MOCKED, report);
-            let patches = options.and_then(|options| options.non_empty("patches"));
-            let Some(patches) = patches else {
-                return Some(Executor::Mocked(BTreeMap::new()));
-            };
-            let patches = patches.map(report)?.iter().filter_map(|(key, value)| {
-                let patch = read_patch(Field { key, value }, report)?;
-                Some((key.value.to_owned(), patch))
-            });
-            Some(Executor::Mocked(patches.collect()))
-        }
-        _ => {
-            let Some(options) = service.options(key_tables::LOCAL, report) else {
-                return Some(Executor::Local(LocalSettings::default()));
-            };
-            let enable_parallel = options.boolean("enable_parallel", report);
-            let overrides = options.non_empty("overrides");
-            let overrides = overrides.and_then(|field| field.map(report));
-            let overrides = overrides
-                .into_iter()
-                .flat_map(Map::iter)
-                .filter_map(|(key, value)| {
-                    let options = Field { key, value }.map(report)?;
-                    let options = Fields::read(options, key_tables::LOCAL, "an override", report);
-                    Some((
-                        key.value.to_owned(),
-                        options.boolean("enable_parallel", report),
-                    ))
-                });
-            let overrides = overrides.collect();
-            Some(Executor::Local(LocalSettings {
-                enable_parallel,
-                overrides,
-                containers: None,
-            }))
+        "mocked" => read_patches(service, report).map(Executor::Mocked),
+        _ => Some(Executor::Local(read_local(service, report))),
+    }
+}
+
+fn read_local(service: &Service<'_>, report: &mut Report<'_>) -> LocalSettings {
+    let Some(options) = service.options(key_tables::LOCAL, report) else {
+        return LocalSettings::default();
+    };
+    let enable_parallel = options.boolean("enable_parallel", report);
+
+    let mut overrides = BTreeMap::new();
+    for entry in options.entries("overrides", report) {
+        let Some(map) = entry.map(report) else {
+            continue;
+        };
+        let fields = Fields::read(map, key_tables::LOCAL, "an override", report);
+        let is_parallel = fields.boolean("enable_parallel", report);
+        overrides.insert(entry.key.value.to_owned(), is_parallel);
+    }
+
+    LocalSettings {
+        enable_parallel,
+        overrides,
+        containers: None,
+    }
+}
+
+fn read_patches(service: &Service<'_>, report: &mut Report<'_>) -> Option<BTreeMap<String, Patch>> {
+    let options = service.options(key_tables::MOCKED, report);
+    let Some(field) = options.and_then(|options| options.non_empty("patches")) else {
+        return Some(BTreeMap::new());
+    };
+
+    let mut patches = BTreeMap::new();
+    for entry in field.entries(report)? {
+        if let Some(patch) = read_patch(entry, report) {
+            patches.insert(entry.key.value.to_owned(), patch);
         }
     }
+    Some(patches)
 }
 
 fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
@@ -514,18 +517,8 @@ fn read_service_name(
 
 /// Validates the URL of an HTTP server.
 fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) -> Option<String> {
-    let help = if ["http://", "https://"]
-        .iter()
-        .any(|scheme| url.value.starts_with(scheme))
-    {
-        // The two parsers that the HTTP client applies, in its order.
-        match url::Url::parse(url.value).map(|parsed| parsed.as_str().parse::<http::Uri>()) {
-            Ok(Ok(_)) => return Some(url.value.to_owned()),
-            Ok(Err(error)) => error.to_string(),
-            Err(error) => error.to_string(),
-        }
-    } else {
-        "the URL must start with http:// or https://".to_owned()
+    let Some(help) = http_url_problem(url.value) else {
+        return Some(url.value.to_owned());
     };
 
     let message = format!("invalid {service} URL `{}`", sanitize(url.value));
@@ -533,6 +526,21 @@ fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) ->
         .error(DiagnosticCode::Service, url.span, message)
         .help(help);
     None
+}
+
+/// Why the HTTP client would reject a URL; None if it is valid.
+fn http_url_problem(url: &str) -> Option<String> {
+    if !url.starts_with("http://") && !url.starts_with("https://") {
+        return Some("the URL must start with http:// or https://".to_owned());
+    }
+
+    // The two parsers that the HTTP client applies, in its order.
+    let parsed = match url::Url::parse(url) {
+        Ok(parsed) => parsed,
+        Err(error) => return Some(error.to_string()),
+    };
+    let uri = parsed.as_str().parse::<http::Uri>();
+    uri.err().map(|error| error.to_string())
 }
 
 /// The URL of a bucket.
@@ -544,9 +552,10 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
     };
     let name = text(&["bucket", "s3_bucket"]);
     let prefix = text(&["prefix"]);
-    let endpoint = text(&["endpoint_url"]).or(kind
-        .ends_with("minio")
-        .then(|| MINIO_DEFAULT_ENDPOINT.to_owned()));
+    let mut endpoint = text(&["endpoint_url"]);
+    if endpoint.is_none() && kind.ends_with("minio") {
+        endpoint = Some(MINIO_DEFAULT_ENDPOINT.to_owned());
+    }
     let endpoint_field = options
         .as_ref()
         .and_then(|options| options.get("endpoint_url"));
@@ -562,17 +571,20 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
         return None;
     };
 
-    let prefix = prefix.map(|prefix| format!("/{}", prefix.trim_matches('/')));
-    let endpoint = endpoint.map(|endpoint| format!("?endpoint={endpoint}"));
     let scheme = match kind {
         "gcs" => "gs",
         "azure" => "az",
         _ => "s3",
     };
 
-    let prefix = prefix.unwrap_or_default();
-    let endpoint = endpoint.unwrap_or_default();
-    Some(format!("{scheme}://{name}{prefix}{endpoint}"))
+    let mut url = format!("{scheme}://{name}");
+    if let Some(prefix) = prefix {
+        url += &format!("/{}", prefix.trim_matches('/'));
+    }
+    if let Some(endpoint) = endpoint {
+        url += &format!("?endpoint={endpoint}");
+    }
+    Some(url)
 }
 
 fn read_location(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {

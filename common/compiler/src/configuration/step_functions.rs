@@ -46,28 +46,17 @@ pub(super) fn read(
     let launch_type = text("launch_type", "FARGATE")?;
     let output_file = text("output_file", "state-machine.json")?;
     let store = get("store").and_then(|field| Some(field.text(report)?.value.to_owned()));
-    let network = [
-        (
-            "Subnets",
-            get("subnets")
-                .and_then(|field| field.texts(report))
-                .map(Json::from),
-        ),
-        (
-            "SecurityGroups",
-            get("security_groups")
-                .and_then(|field| field.texts(report))
-                .map(Json::from),
-        ),
-        (
-            "AssignPublicIp",
-            get("assign_public_ip").and_then(|field| read_toggle(field, report)),
-        ),
-    ];
-    let network = network
-        .into_iter()
-        .filter_map(|(name, value)| Some((name.to_owned(), value?)));
-    let network = network.collect();
+    let mut network = JsonMap::new();
+    if let Some(subnets) = get("subnets").and_then(|field| field.texts(report)) {
+        network.insert("Subnets".to_owned(), subnets.into());
+    }
+    if let Some(groups) = get("security_groups").and_then(|field| field.texts(report)) {
+        network.insert("SecurityGroups".to_owned(), groups.into());
+    }
+    if let Some(toggle) = get("assign_public_ip").and_then(|field| read_toggle(field, report)) {
+        network.insert("AssignPublicIp".to_owned(), toggle);
+    }
+
     let cluster = cluster?;
     let task_definition = task_definition?;
     Some(StepFunctionsSettings {

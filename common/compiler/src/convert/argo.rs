@@ -4,7 +4,8 @@ use super::edits::{Edit, add_before, apply, comment_out, remove};
 use super::files::{maps_in, syntax_errors, text_of, walk, with_root};
 use super::{Conversion, ConversionNote};
 use crate::diagnostic::Report;
-use crate::source::{Source, Spanned};
+use crate::source::Source;
+use crate::spec::field_reader::Field;
 use crate::spec::key_tables;
 use crate::yaml::{Map, View, Yaml, to_value};
 
@@ -98,11 +99,11 @@ fn rename_override_options(conversion: &mut Conversion) {
     with_root(old, |root| {
         let overrides = options(root).and_then(|options| options.get("overrides")?.1.as_map());
         for settings in overrides.map_or_else(Vec::new, maps_in) {
-            for new in key_tables::ARGO_OVERRIDE
-                .names()
-                .filter(|new| settings.get(new).is_none())
-            {
-                let Some((key, _)) = option(settings, new) else {
+            for new in key_tables::ARGO_OVERRIDE.names() {
+                if settings.get(new).is_some() {
+                    continue;
+                }
+                let Some(Field { key, .. }) = option(settings, new) else {
                     continue;
                 };
                 let range = key.span.start as usize..key.span.end as usize;
@@ -110,7 +111,7 @@ fn rename_override_options(conversion: &mut Conversion) {
                     range,
                     replacement: new.to_owned(),
                 });
-                let lines = vec![Source::new("", old).line_and_column(key.span.start).0];
+                let lines = vec![Source::new("", old).line_of(key.span.start)];
                 let text = format!("renamed `{}` to `{new}`", key.value);
                 conversion.translated.push(ConversionNote { lines, text });
             }
@@ -138,10 +139,8 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
     let is_readable = syntax_errors("", &new).is_none();
     for unsupported in remaining {
         let name = unsupported.path.rsplit('.').next().unwrap_or_default();
-        let replaced = REPLACED.iter().find(|item| is_same_option(item.0, name));
-        let help = replaced.map_or("see `dagmar help argo` for the supported options", |item| {
-            item.1
-        });
+        let help =
+            migration_help(name).unwrap_or("see `dagmar help argo` for the supported options");
         let is_comment = is_readable && comment_out(old, unsupported.entry).is_some();
         let done = if is_comment {
             " and was commented out"
@@ -153,7 +152,7 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
             .iter()
             .filter(|item| item.path == unsupported.path);
         let lines = occurrences
-            .map(|item| Source::new("", original).line_and_column(item.key).0)
+            .map(|item| Source::new("", original).line_of(item.key))
             .collect();
         let text = format!("`{name}` is not supported{done}: {help}");
         conversion.unresolved.push(ConversionNote { lines, text });
@@ -203,11 +202,7 @@ fn collect_unsupported(
         let is_group = GROUPS.iter().any(|name| is_same_option(name, key.value));
         if is_group && let Some(inner) = value.as_map() {
             collect_unsupported(inner, &path, Some(entry), found);
-        } else if group.is_some()
-            || REPLACED
-                .iter()
-                .any(|replaced| is_same_option(replaced.0, key.value))
-        {
+        } else if group.is_some() || migration_help(key.value).is_some() {
             found.push(UnsupportedOption {
                 path,
                 key: key.span.start,
@@ -217,14 +212,25 @@ fn collect_unsupported(
     }
 }
 
+/// The instructions for an option that must be migrated by hand.
+fn migration_help(option: &str) -> Option<&'static str> {
+    REPLACED
+        .iter()
+        .find(|(name, _)| is_same_option(name, option))
+        .map(|(_, help)| *help)
+}
+
 /// Whether runnable treats both names as one option, like `nodeSelector` and `node_selector`.
 fn is_same_option(a: &str, b: &str) -> bool {
     a.replace('_', "").eq_ignore_ascii_case(&b.replace('_', ""))
 }
 
 /// An option in any of its spellings.
-fn option<'t>(map: Map<'t>, name: &str) -> Option<(Spanned<&'t str>, Yaml<'t>)> {
-    map.iter().find(|(key, _)| is_same_option(key.value, name))
+fn option<'t>(map: Map<'t>, name: &str) -> Option<Field<'t>> {
+    let (key, value) = map
+        .iter()
+        .find(|(key, _)| is_same_option(key.value, name))?;
+    Some(Field { key, value })
 }
 
 /// Adds the shared store as a variable, like the image in the old files. Their volume is not used
@@ -278,34 +284,32 @@ fn move_option(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec
     let mut removed = top;
     let mut last = top;
     for name in names {
-        let parent = last.1.as_map()?;
+        let parent = last.value.as_map()?;
         let entry = option(parent, name)?;
         // An alias points to an earlier node, which other aliases may need.
-        if entry.0.span.start < last.0.span.start {
+        if entry.key.span.start < last.key.span.start {
             return None;
         }
         last = entry;
-        removed = if parent.iter().count() > 1 {
-            entry
-        } else {
-            removed
-        };
+        if parent.iter().count() > 1 {
+            removed = entry;
+        }
     }
 
     let value = if old == VOLUMES {
-        volumes(text, last.1)
+        volumes(text, last.value)
     } else {
-        inline_value(text, last.1)
+        inline_value(text, last.value)
     }?;
-    let at = top.0.span.start as usize;
+    let at = top.key.span.start as usize;
 
     // Before the old entry, so that the two edits never overlap.
     let added = add_before(text, at, &format!("{new}: {value}"))?;
     Some(vec![
         remove(
             text,
-            removed.0.span.start as usize,
-            removed.1.span().end as usize,
+            removed.key.span.start as usize,
+            removed.value.span().end as usize,
         ),
         added,
     ])
@@ -319,14 +323,14 @@ fn volumes(text: &str, list: Yaml<'_>) -> Option<String> {
     let mut all = Vec::new();
     for volume in list.iter() {
         let volume = volume.as_map()?;
-        let claim = option(volume, "persistent_volume_claim")?.1.as_map()?;
+        let claim = option(volume, "persistent_volume_claim")?.value.as_map()?;
         if option(claim, "read_only")
-            .is_some_and(|(_, flag)| !is_same_option(text_of(flag), "false"))
+            .is_some_and(|flag| !is_same_option(text_of(flag.value), "false"))
         {
             return None;
         }
-        let name = inline_value(text, option(claim, "claim_name")?.1)?;
-        let path = inline_value(text, option(volume, "mount_path")?.1)?;
+        let name = inline_value(text, option(claim, "claim_name")?.value)?;
+        let path = inline_value(text, option(volume, "mount_path")?.value)?;
         all.push(format!("{{name: {name}, mount_path: {path}}}"));
     }
     Some(format!("[{}]", all.join(", ")))

@@ -163,7 +163,7 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
         if !lines.is_empty() {
             let lines = lines
                 .into_iter()
-                .map(|start| source.line_and_column(start).0)
+                .map(|start| source.line_of(start))
                 .collect();
             let text = format!("`{option}` has no effect: {reason}");
             conversion.unresolved.push(ConversionNote { lines, text });
@@ -197,23 +197,24 @@ impl Conversion {
 
 /// Errors and warnings with their help texts.
 fn notes(diagnostics: &Diagnostics) -> Vec<ConversionNote> {
-    let note = |diagnostic: &crate::Diagnostic| {
-        let help = diagnostic
-            .help
-            .iter()
-            .map(|help| format!("; {help}"))
-            .collect::<String>();
-        let lines = diagnostic
-            .location
-            .iter()
-            .map(|location| location.line)
-            .collect();
-        ConversionNote {
-            lines,
-            text: format!("{}{help}", diagnostic.message),
-        }
-    };
     diagnostics.iter().map(note).collect()
+}
+
+fn note(diagnostic: &crate::Diagnostic) -> ConversionNote {
+    let help = diagnostic
+        .help
+        .iter()
+        .map(|help| format!("; {help}"))
+        .collect::<String>();
+    let lines = diagnostic
+        .location
+        .iter()
+        .map(|location| location.line)
+        .collect();
+    ConversionNote {
+        lines,
+        text: format!("{}{help}", diagnostic.message),
+    }
 }
 
 /// Parses a document and calls `visit` with its root. Returns the default if it is not valid YAML.

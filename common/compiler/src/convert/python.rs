@@ -261,9 +261,11 @@ impl ImportedNames {
                 .len()
         };
 
-        let names = names[..end].trim_matches(['(', ')']).split(',');
-        let names = names.map(|name| name.split_whitespace().collect::<Vec<_>>().join(" "));
-        let names = names.filter(|name| !name.is_empty());
+        let names = names[..end]
+            .trim_matches(['(', ')'])
+            .split(',')
+            .map(|name| name.split_whitespace().collect::<Vec<_>>().join(" "))
+            .filter(|name| !name.is_empty());
         let (exported, unknown) =
             names.partition(|name| name == "*" || is_exported(first_word(name)));
         ImportedNames {
@@ -304,8 +306,10 @@ fn first_word(name: &str) -> &str {
 fn is_exported(name: &str) -> bool {
     let all = SDK_INIT_SOURCE
         .split_once("__all__ = [")
-        .map_or("", |(_, rest)| rest);
-    let all = all.split(']').next().unwrap_or_default();
+        .map_or("", |(_, rest)| rest)
+        .split(']')
+        .next()
+        .unwrap_or_default();
     name == "names"
         || all
             .split(',')

@@ -279,14 +279,16 @@ impl<'a> Report<'a> {
         }
 
         let mut marks = Vec::new();
-        marks.extend(pending.span.map(|span| (span, None, true)));
-        marks.extend(
-            pending
-                .notes
-                .iter()
-                .cloned()
-                .map(|(span, label)| (span, Some(label), false)),
-        );
+        if let Some(span) = pending.span {
+            marks.push(LabeledSpan::primary(span));
+        }
+        for (span, label) in &pending.notes {
+            marks.push(LabeledSpan {
+                span: *span,
+                label: Some(label.clone()),
+                is_primary: false,
+            });
+        }
         let (location, excerpts) = self.locate(pending.span, marks);
         let diagnostic = Diagnostic {
             severity: pending.severity,
@@ -333,7 +335,10 @@ impl<'a> Report<'a> {
             line: origin.line,
             column: indent + 1,
         };
-        (Some(location), excerpts(&program, vec![(line, None, true)]))
+        (
+            Some(location),
+            excerpts(&program, vec![LabeledSpan::primary(line)]),
+        )
     }
 
     /// Charges steps to the budget; false if it is exhausted.
@@ -373,13 +378,31 @@ impl<'a> Report<'a> {
     }
 }
 
-/// A span with its label, and whether it is the primary one.
-type LabeledSpan = (SourceSpan, Option<String>, bool);
+struct LabeledSpan {
+    span: SourceSpan,
+    label: Option<String>,
+    is_primary: bool,
+}
+
+impl LabeledSpan {
+    fn primary(span: SourceSpan) -> Self {
+        LabeledSpan {
+            span,
+            label: None,
+            is_primary: true,
+        }
+    }
+}
 
 /// Copies the lines around the marks. Marks close to each other share an excerpt.
 fn excerpts(source: &Source<'_>, marks: Vec<LabeledSpan>) -> Vec<Excerpt> {
     let mut all: Vec<Excerpt> = Vec::new();
-    for (span, label, is_primary) in marks {
+    for mark in marks {
+        let LabeledSpan {
+            span,
+            label,
+            is_primary,
+        } = mark;
         let line = source.line_of(span.start);
         let bounds = source.line_range(line);
         if bounds.len() > EXCERPT_LINE_BYTES_MAX {

@@ -22,34 +22,39 @@ pub(crate) struct Origin {
 impl Origins {
     /// Records the origin of a mapping. A value without a line number is a user's annotation.
     pub fn add(&mut self, mapping: SourceSpan, mark: &str) {
-        let named = mark.rsplit_once(':').and_then(|(file, line)| {
-            Some(Origin {
-                file: file.to_owned(),
-                line: line.parse().ok()?,
-            })
-        });
-        self.0.extend(named.map(|origin| (mapping, origin)));
+        if let Some((file, number)) = mark.rsplit_once(':')
+            && let Ok(line) = number.parse()
+        {
+            let file = file.to_owned();
+            self.0.push((mapping, Origin { file, line }));
+        }
     }
 
     /// Finds the line that generated the text at `span`: in a mapping, or in the key before it,
     /// such as the name of a step.
     pub fn find(&self, source: &Source<'_>, span: SourceSpan) -> Option<&Origin> {
-        let is_key_of = |mapping: &SourceSpan| {
-            let between = source.text.get(span.end as usize..mapping.start as usize);
-            between.is_some_and(|text| {
-                text.chars()
-                    .all(|c| c.is_whitespace() || "\"':".contains(c))
-            })
-        };
-        let contains = |(mapping, _): &&(SourceSpan, Origin)| {
-            (mapping.start..mapping.end).contains(&span.start) || is_key_of(mapping)
-        };
-        self.0.iter().find(contains).map(|(_, origin)| origin)
+        for (mapping, origin) in &self.0 {
+            let is_inside = (mapping.start..mapping.end).contains(&span.start);
+            if is_inside || is_key_of(source, span, *mapping) {
+                return Some(origin);
+            }
+        }
+        None
     }
 }
 
+/// Whether only a colon, quotes and whitespace separate `span` from the mapping after it.
+fn is_key_of(source: &Source<'_>, span: SourceSpan, mapping: SourceSpan) -> bool {
+    let Some(between) = source.text.get(span.end as usize..mapping.start as usize) else {
+        return false;
+    };
+    between
+        .chars()
+        .all(|c| c.is_whitespace() || "\"':".contains(c))
+}
+
 impl Origin {
-    /// The text of the program up to this line; empty lines if it cannot be read.
+    /// The text of the program; empty if it cannot be read.
     pub fn text(&self) -> String {
         read_file(Path::new(&self.file)).unwrap_or_default()
     }

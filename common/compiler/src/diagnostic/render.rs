@@ -48,10 +48,9 @@ impl Diagnostics {
     pub fn summary(&self) -> Option<String> {
         let errors = self.count(Severity::Error);
         let warnings = self.count(Severity::Warning);
-        let counts = [(errors, "error"), (warnings, "warning")]
+        let counts: Vec<_> = [(errors, "error"), (warnings, "warning")]
             .into_iter()
-            .filter(|(count, _)| *count > 0);
-        let counts: Vec<_> = counts
+            .filter(|(count, _)| *count > 0)
             .map(|(count, noun)| format_count(count as u64, noun))
             .collect();
         if counts.is_empty() {

@@ -25,7 +25,10 @@ pub struct GivenValue {
 /// The values that take effect, apart from defaults and recorded ones. Errors are left to
 /// [`super::initial_values`].
 pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, GivenValue> {
-    let mut given = sources.file.and_then(from_file).unwrap_or_default();
+    let mut given = sources
+        .file
+        .and_then(|(file, text)| from_file(file, text))
+        .unwrap_or_default();
     for (name, _) in sources.inherited {
         given.remove(&**name);
     }
@@ -52,11 +55,10 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
         }
     }
 
-    for (name, text) in sources
-        .arguments
-        .iter()
-        .filter_map(|argument| argument.split_once('='))
-    {
+    for argument in sources.arguments {
+        let Some((name, text)) = argument.split_once('=') else {
+            continue;
+        };
         let inferred = Value::infer(text);
         let text = Some(text.to_owned());
         given.insert(
@@ -71,7 +73,7 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
     given
 }
 
-fn from_file((file, text): (&str, &str)) -> Option<BTreeMap<String, GivenValue>> {
+fn from_file(file: &str, text: &str) -> Option<BTreeMap<String, GivenValue>> {
     let source = Source::new(file, text);
     let mut report = Report::new(&source);
     let tree = yaml::load(text, &mut report)?;

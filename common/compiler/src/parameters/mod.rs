@@ -94,31 +94,9 @@ pub fn initial_values(
     if inputs.file.is_some() {
         sources::from_file(&source, declared, &mut values, &mut report);
     }
-    let is_given = |name: &str| {
-        let mut arguments = inputs
-            .arguments
-            .iter()
-            .filter_map(|argument| argument.split_once('='));
-        arguments.any(|(given, _)| given == name)
-            || inputs
-                .values
-                .is_some_and(|values| values.contains_key(name))
-    };
 
-    sources::from_earlier_run(
-        inputs.inherited,
-        &is_given,
-        declared,
-        &mut values,
-        &mut report,
-    );
-    sources::from_environment(
-        inputs.environment,
-        &is_given,
-        declared,
-        &mut values,
-        &mut report,
-    );
+    sources::from_earlier_run(inputs.inherited, declared, &mut values, &mut report);
+    sources::from_environment(inputs.environment, declared, &mut values, &mut report);
     sources::from_arguments(inputs.arguments, declared, &mut values, &mut report);
     sources::from_program(inputs.converted, declared, &mut values, &mut report);
     sources::from_program(inputs.values, declared, &mut values, &mut report);
@@ -176,23 +154,37 @@ impl<'a> DeclarationIndex<'a> {
         parameter.map_or(ParameterKind::Any, |parameter| parameter.kind)
     }
 
+    /// Whether `-p` or a program sets the parameter, overriding the environment and an earlier run.
+    fn is_given(&self, name: &str) -> bool {
+        let inputs = self.inputs;
+        let mut arguments = inputs
+            .arguments
+            .iter()
+            .filter_map(|argument| argument.split_once('='));
+        arguments.any(|(given, _)| given == name)
+            || inputs
+                .values
+                .is_some_and(|values| values.contains_key(name))
+    }
+
     fn is_converted(&self, name: &str) -> bool {
         self.inputs
             .converted
             .is_some_and(|converted| converted.contains_key(name))
     }
 
-    /// Reports a name that the pipeline does not declare. One that declares none accepts any, unless
-    /// it is a function.
+    /// Reports a name that the pipeline does not declare. A pipeline without declarations accepts
+    /// any name, unless it is a Python function.
     fn check_declared(&self, name: &str, report: &mut Report<'_>) {
         if !self.is_exhaustive || self.find(name).is_some() {
             return;
         }
-        let names = self
+        let names: Vec<&str> = self
             .parameters
             .iter()
-            .map(|parameter| parameter.name.as_str());
-        let names: Vec<&str> = names.filter(|name| !parameter::is_hidden(name)).collect();
+            .map(|parameter| parameter.name.as_str())
+            .filter(|name| !parameter::is_hidden(name))
+            .collect();
         let suggestion = did_you_mean(name, names.iter().copied());
         let is_own =
             |declared: &Parameter| !declared.is_implicit && !parameter::is_hidden(&declared.name);
@@ -244,11 +236,14 @@ impl<'a> DeclarationIndex<'a> {
         let Some(position) = self.positions.get(name).copied() else {
             return String::new();
         };
-        let location = self.locations.get(position);
-        let location =
-            location.map(|location| format!("declared at {}:{}", location.file, location.line));
-        let default = self.parameters[position].default.as_ref();
-        let default = default.map(|value| format!("default {}", sanitize(value.raw_json())));
+        let location = self
+            .locations
+            .get(position)
+            .map(|location| format!("declared at {}:{}", location.file, location.line));
+        let default = self.parameters[position]
+            .default
+            .as_ref()
+            .map(|value| format!("default {}", sanitize(value.raw_json())));
         let details: Vec<_> = location.into_iter().chain(default).collect();
         if details.is_empty() {
             String::new()

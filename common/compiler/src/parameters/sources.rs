@@ -68,17 +68,15 @@ pub(super) fn from_file(
     }
 }
 
-/// Takes recorded values. The declared type may have changed since. `is_given` says whether a source
-/// with higher precedence has a parameter.
+/// Takes recorded values. The declared type may have changed since.
 pub(super) fn from_earlier_run(
     inherited: &[(Arc<str>, Value)],
-    is_given: &dyn Fn(&str) -> bool,
     declared: &DeclarationIndex<'_>,
     values: &mut Values,
     report: &mut Report<'_>,
 ) {
     for (name, recorded) in inherited {
-        if declared.is_converted(name) || is_given(name) {
+        if declared.is_converted(name) || declared.is_given(name) {
             continue;
         }
         let kind = declared.kind_of(name);
@@ -108,7 +106,8 @@ pub(super) fn from_earlier_run(
     }
 }
 
-/// Anybody may have written the values of an earlier run, and a step those of its environment.
+/// Refuses to upload a file that the user did not name: another user may have written the values of
+/// an earlier run, and a step may have set the environment.
 fn report_untrusted_upload(name: &str, report: &mut Report<'_>) {
     let message = format!(
         "parameter {name} names a local file to upload, which a value from an earlier run or from \
@@ -121,10 +120,8 @@ fn report_untrusted_upload(name: &str, report: &mut Report<'_>) {
 }
 
 /// Reads `DAGMAR_PRM_name`, and the variables of Magnus and runnable, whose names are lowercased.
-/// `is_given` says whether a source with higher precedence has a parameter.
 pub(super) fn from_environment(
     environment: &[(String, String)],
-    is_given: &dyn Fn(&str) -> bool,
     declared: &DeclarationIndex<'_>,
     values: &mut Values,
     report: &mut Report<'_>,
@@ -132,8 +129,8 @@ pub(super) fn from_environment(
     for prefix in PREFIXES {
         for (variable, text) in environment {
             let is_known = |name: &str| declared.find(name).is_some();
-            let name = parameter::name_after_prefix(prefix, variable, is_known);
-            let name = name.filter(|name| parameter::is_name(name) && !declared.is_converted(name));
+            let name = parameter::name_after_prefix(prefix, variable, is_known)
+                .filter(|name| parameter::is_name(name) && !declared.is_converted(name));
             let Some(name) = name else { continue };
             let kind = declared.kind_of(&name);
             match kind
@@ -141,7 +138,7 @@ pub(super) fn from_environment(
                 .or_else(|| parse_input(kind, text))
             {
                 Some(value) if has_markers(&value) => {
-                    if !is_given(&name) {
+                    if !declared.is_given(&name) {
                         report_untrusted_upload(&name, report);
                     }
                 }

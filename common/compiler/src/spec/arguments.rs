@@ -100,8 +100,8 @@ fn source_in(text: &str) -> Option<&str> {
     Some(braced.unwrap_or(rest)).filter(|name| is_reference_name(name))
 }
 
-/// The names that a step takes from its scope, each with a place where it is written. One that
-/// comes from the `env` of the whole file gets `step`.
+/// The names that a step takes from its scope, each with a place where it is written. A name from
+/// the file's top-level `env` gets the span `step`.
 pub(super) fn references(
     kind: &StepKind<'_>,
     fields: &Fields<'_>,

@@ -31,11 +31,13 @@ pub(super) fn read(fields: &Fields<'_>, settings: &mut CacheDefaults, report: &m
     };
 
     settings.trace = is_traced;
-    // The cache depends on traces, so a step that opts out of tracing leaves both.
-    if !is_traced
-        && settings.cache.take().is_some()
-        && let Some(cache) = cache
-    {
+    if is_traced {
+        return;
+    }
+
+    // The cache depends on traces, so turning off tracing also turns off the cache.
+    let was_cached = settings.cache.take().is_some();
+    if was_cached && let Some(cache) = cache {
         let message = "`cache` cannot be combined with `trace: false`";
         report
             .error(DiagnosticCode::SynonymousKeys, trace.key.span, message)
@@ -119,11 +121,8 @@ fn read_ignored_variables(field: Field<'_>, patterns: &mut Vec<String>, report: 
         return;
     };
     for value in list.iter() {
-        let Some(pattern) = (Field {
-            key: field.key,
-            value,
-        })
-        .text(report) else {
+        let item = Field { value, ..field };
+        let Some(pattern) = item.text(report) else {
             continue;
         };
         if CachePolicy::is_variable_pattern(pattern.value) {

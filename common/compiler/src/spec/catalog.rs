@@ -39,9 +39,8 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
     };
     let get = patterns("get");
     let put = patterns("put");
-    let mut flag = |key: &str| fields.boolean(key, report);
-    let optional = flag("optional");
-    let store_copy = flag("store_copy");
+    let optional = fields.boolean("optional", report);
+    let store_copy = fields.boolean("store_copy", report);
     if get.is_empty() && put.is_empty() {
         return Catalog::default();
     }

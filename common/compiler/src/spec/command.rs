@@ -17,8 +17,9 @@ pub(crate) fn read(
     defaults: &Defaults<'_>,
     report: &mut Report<'_>,
 ) -> Option<Function> {
-    let kind = step.get("command_type");
-    let kind = kind.map(|kind| read_type(kind, report));
+    let type_field = step.get("command_type");
+    let kind = type_field.and_then(|field| read_type(field, report));
+    let has_invalid_type = type_field.is_some() && kind.is_none();
     let Some(field) = step.get("command").or_else(|| step.get("until")) else {
         let message = format!("step `{}` is missing `command`", sanitize(name.value));
         if !step.has_misspelling_of("command") {
@@ -30,15 +31,13 @@ pub(crate) fn read(
         return None;
     };
 
-    if kind == Some(Some(CommandType::Notebook)) {
-        return notebook::read(field, step, defaults, report);
-    }
     match kind {
-        Some(Some(kind @ (CommandType::Python | CommandType::Lambda))) => {
+        Some(CommandType::Notebook) => return notebook::read(field, step, defaults, report),
+        Some(kind @ (CommandType::Python | CommandType::Lambda)) => {
             return read_function(field, kind, step, defaults, report);
         }
         // In Magnus and runnable, the default command type is Python.
-        None if defaults.is_magnus && is_function_path(field) => {
+        None if type_field.is_none() && defaults.is_magnus && is_function_path(field) => {
             return read_function(field, CommandType::Python, step, defaults, report);
         }
         _ => {}
@@ -64,8 +63,10 @@ pub(crate) fn read(
             .note(field.key.span, "a list runs without a shell")
             .help("write the command as a string");
     }
-    let is_rejected = kind == Some(None);
-    (!is_rejected).then_some(Function::Process(command))
+    if has_invalid_type {
+        return None;
+    }
+    Some(Function::Process(command))
 }
 
 const COMMAND_TYPES: [&str; 4] = ["shell", "python", "notebook", "python-lambda"];

@@ -56,8 +56,10 @@ impl<'t> CompositeReader<'_, 't> {
     fn map(&self, report: &mut Report<'_>) -> ModeAndBranches<'t> {
         let items = map_items::read(self, report);
         let branch = self.required("branch", report);
-        let index_as = self.fields.get("index_as");
-        let index_as = index_as.and_then(|field| read_parameter_name(field, report));
+        let index_as = self
+            .fields
+            .get("index_as")
+            .and_then(|field| read_parameter_name(field, report));
         map_items::reject_duplicate_names(self.fields, report);
         let allowance = map_items::read_allowance(self.fields, report);
         let max_parallel = self.max_parallel(report);
@@ -198,11 +200,14 @@ impl<'t> CompositeReader<'_, 't> {
     }
 
     fn conditional(&self, report: &mut Report<'_>) -> ModeAndBranches<'t> {
-        let parameter = self.required("parameter", report);
-        let parameter = parameter.and_then(|field| read_parameter_name(field, report));
+        let parameter = self
+            .required("parameter", report)
+            .and_then(|field| read_parameter_name(field, report));
         let branches = self.branches(report);
-        let default = self.fields.non_empty("default");
-        let default = default.map(|field| self.body(field, report));
+        let default = self
+            .fields
+            .non_empty("default")
+            .map(|field| self.body(field, report));
         let parameter = parameter?.value.to_owned();
         let mut branches = branches?;
         reject_ambiguous_branches(&branches, self.fields, report);
@@ -224,8 +229,9 @@ impl<'t> CompositeReader<'_, 't> {
     }
 
     fn read_loop(&self, report: &mut Report<'_>) -> ModeAndBranches<'t> {
-        let max = self.required("max_iterations", report);
-        let max = max.and_then(|field| field.unsigned(1, LOOP_ITERATIONS_MAX.into(), report));
+        let max = self
+            .required("max_iterations", report)
+            .and_then(|field| field.unsigned(1, LOOP_ITERATIONS_MAX.into(), report));
         let body = self
             .required("branch", report)
             .and_then(|field| self.body(field, report));

@@ -71,6 +71,13 @@ impl<'t> Fields<'t> {
         self.get(name)?.boolean(report)
     }
 
+    /// The entries of the mapping under `name`; none if the key is absent, empty or not a mapping.
+    pub fn entries(&self, name: &str, report: &mut Report<'_>) -> Vec<Field<'t>> {
+        self.non_empty(name)
+            .and_then(|field| field.entries(report))
+            .unwrap_or_default()
+    }
+
     /// Returns whichever of two synonymous keys is present.
     pub fn either(&self, key: &str, synonym: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
         match (self.get(key), self.get(synonym)) {
@@ -139,6 +146,12 @@ impl<'t> Field<'t> {
         self.value
             .as_map()
             .or_else(|| self.reject("a mapping", report))
+    }
+
+    /// Reads a mapping whose keys the user chooses.
+    pub fn entries(self, report: &mut Report<'_>) -> Option<Vec<Field<'t>>> {
+        let entries = self.map(report)?.iter();
+        Some(entries.map(|(key, value)| Field { key, value }).collect())
     }
 
     pub fn boolean(self, report: &mut Report<'_>) -> Option<bool> {

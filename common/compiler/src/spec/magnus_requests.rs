@@ -51,8 +51,7 @@ pub(super) fn read(
     let python_path = environment
         .env
         .iter()
-        .filter(|(name, _)| name == PYTHON_PATH_VARIABLE);
-    let python_path = python_path
+        .filter(|(name, _)| name == PYTHON_PATH_VARIABLE)
         .flat_map(|(_, paths)| paths.split(':'))
         .map(|path| working_dir.join(path));
     let dirs: Vec<PathBuf> = std::iter::once(working_dir.to_owned())
@@ -140,32 +139,34 @@ impl ImplicitRequests {
     fn add(&mut self, text: &str, source: &SecretSource) {
         for name in calls(text, "get_secret", "secret_name") {
             match name {
-                Some(name) => self.secrets.extend(
-                    Some(name)
-                        .filter(|candidate| is_env_name(candidate))
-                        .map(str::to_owned),
-                ),
+                Some(name) => {
+                    if is_env_name(name) {
+                        self.secrets.insert(name.to_owned());
+                    }
+                }
                 // The code computes the name, usually from string literals near the call. Querying
                 // an external source for each of them would be slow.
                 None if source.is_external() => {}
                 None => {
-                    let texts = text.split(['"', '\'']);
-                    let names = texts.filter(|candidate| {
-                        PythonFunction::is_identifier(candidate) && is_env_name(candidate)
-                    });
-                    let names = names.filter(|name| !LOGIN_VARIABLES.contains(name));
-                    self.secrets.extend(names.map(str::to_owned));
+                    for name in text.split(['"', '\'']) {
+                        if PythonFunction::is_identifier(name)
+                            && is_env_name(name)
+                            && !LOGIN_VARIABLES.contains(&name)
+                        {
+                            self.secrets.insert(name.to_owned());
+                        }
+                    }
                 }
             }
         }
 
-        let patterns = calls(text, "get_from_catalog", "name");
-        let patterns = patterns.into_iter().map(|pattern| pattern.unwrap_or("**"));
-        self.files.extend(
-            patterns
-                .filter(|candidate| PathPattern::validate(candidate).is_ok())
-                .map(str::to_owned),
-        );
+        for literal in calls(text, "get_from_catalog", "name") {
+            // A computed name can refer to any file.
+            let pattern = literal.unwrap_or("**");
+            if PathPattern::validate(pattern).is_ok() {
+                self.files.insert(pattern.to_owned());
+            }
+        }
     }
 }
 
@@ -173,8 +174,9 @@ impl ImplicitRequests {
 /// import counts as such a call.
 fn calls<'t>(text: &'t str, function: &str, argument: &str) -> Vec<Option<&'t str>> {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
-    let uses = text.match_indices(function);
-    let uses = uses.filter(|(at, _)| !text[..*at].ends_with(is_word));
+    let uses = text
+        .match_indices(function)
+        .filter(|(at, _)| !text[..*at].ends_with(is_word));
     let calls = uses.filter_map(|(at, _)| {
         let rest = text[at + function.len()..].trim_start();
         match rest.strip_prefix('(') {
@@ -206,12 +208,6 @@ fn imports(text: &str) -> Vec<String> {
     for line in text.split_inclusive('\n') {
         let rest = text[start..].trim_start_matches([' ', '\t']);
         start += line.len();
-        let first_words = |names: &str, prefix: &str| -> Vec<String> {
-            let names = names
-                .split(',')
-                .filter_map(|name| name.split_whitespace().next());
-            names.map(|name| format!("{prefix}{name}")).collect()
-        };
 
         if let Some(names) = rest.strip_prefix("import ") {
             found.extend(first_words(names.lines().next().unwrap_or_default(), ""));
@@ -233,6 +229,14 @@ fn imports(text: &str) -> Vec<String> {
         }
     }
     found
+}
+
+/// The names in a list such as `a as x, b`, each with `prefix`.
+fn first_words(names: &str, prefix: &str) -> Vec<String> {
+    let names = names
+        .split(',')
+        .filter_map(|name| name.split_whitespace().next());
+    names.map(|name| format!("{prefix}{name}")).collect()
 }
 
 /// The file of a module in a directory. `name` may end with attributes of the module.

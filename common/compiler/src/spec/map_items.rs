@@ -34,26 +34,29 @@ pub(super) fn read<'t>(
         }
         (Some(matrix), None) => read_matrix(matrix, &mut sources, report).map(ItemSource::Matrix),
         (None, _) => {
-            let name = map.required("iterate_on", report);
-            let name = name.and_then(|field| read_parameter_name(field, report));
+            let name = map
+                .required("iterate_on", report)
+                .and_then(|field| read_parameter_name(field, report));
             sources.extend(name);
             name.map(|name| ItemSource::Parameter(name.value.to_owned()))
         }
     };
 
-    let iterate_as = if matrix.is_some() && batch.is_none() {
+    let item_field = if matrix.is_some() && batch.is_none() {
         fields.get("iterate_as")
     } else {
         map.required("iterate_as", report)
     };
 
-    let iterate_as = iterate_as.and_then(|field| read_parameter_name(field, report));
-    let iterate_as = iterate_as.map(|name| name.value.to_owned());
+    let iterate_as = item_field
+        .and_then(|field| read_parameter_name(field, report))
+        .map(|name| name.value.to_owned());
     let glob = fields
         .text("glob", report)
         .and_then(|glob| check_glob(glob, report));
-    let batch = batch.and_then(|field| field.unsigned(1, u32::MAX.into(), report));
-    let batch = batch.map(|size| size as u32);
+    let batch = batch
+        .and_then(|field| field.unsigned(1, u32::MAX.into(), report))
+        .map(|size| size as u32);
 
     // After an error in one of the optional keys, the errors in the branch are still reported.
     Some((
@@ -78,17 +81,20 @@ fn read_matrix<'t>(
         return None;
     }
 
-    let dimensions = keys.iter().map(|(key, value)| {
-        let is_name = check_parameter_name(key, report);
-        let values = read_values(Field { key, value }, sources, report)?;
-        is_name.then(|| Dimension {
-            key: key.value.to_owned(),
-            values,
-        })
-    });
-
-    // All keys are read, so that all errors are reported.
-    dimensions.collect::<Vec<_>>().into_iter().collect()
+    // Continue after an invalid key, so that all errors are reported.
+    let mut dimensions = Vec::new();
+    let mut is_valid = true;
+    for (key, value) in keys.iter() {
+        is_valid &= check_parameter_name(key, report);
+        match read_values(Field { key, value }, sources, report) {
+            Some(values) => dimensions.push(Dimension {
+                key: key.value.to_owned(),
+                values,
+            }),
+            None => is_valid = false,
+        }
+    }
+    is_valid.then_some(dimensions)
 }
 
 fn read_values<'t>(
@@ -181,8 +187,9 @@ pub(super) fn read_allowance(
         report.error(DiagnosticCode::Number, field.span(), message);
     }
 
-    let name = name.and_then(|field| read_parameter_name(field, report));
-    let name = name.map_or(FailureAllowance::DEFAULT_FAILURES_AS, |name| name.value);
+    let name = name
+        .and_then(|field| read_parameter_name(field, report))
+        .map_or(FailureAllowance::DEFAULT_FAILURES_AS, |name| name.value);
     Some(FailureAllowance {
         max: max?,
         failures_as: name.to_owned(),

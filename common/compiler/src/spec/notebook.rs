@@ -32,9 +32,8 @@ pub(crate) fn read(
         return None;
     };
 
-    let mut text = |key: &str| step.text(key, report);
-    let output = text("notebook_output_path");
-    let tag = text("output_cell_tag");
+    let output = step.text("notebook_output_path", report);
+    let tag = step.text("output_cell_tag", report);
     let output_path = output.map_or_else(
         || format!("{stem}_out{SUFFIX}"),
         |configured| configured.value.into(),

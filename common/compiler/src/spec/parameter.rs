@@ -62,7 +62,10 @@ pub(crate) fn describe_kind(kind: ParameterKind) -> &'static str {
 /// Whether a user may give this value. A `file` or a `dir` may be a path or a URL, which the client
 /// replaces by a reference when it submits a run.
 pub(crate) fn accepts_input(kind: ParameterKind, value: &Value) -> bool {
-    kind.accepts(value) || kind.is_data() && value.as_text().is_some_and(|path| !path.is_empty())
+    if kind.accepts(value) {
+        return true;
+    }
+    kind.is_data() && value.as_text().is_some_and(|path| !path.is_empty())
 }
 
 /// Reads a text from a user as this type; None if it does not fit.
@@ -149,7 +152,7 @@ fn is_declaration(map: Map<'_>) -> bool {
     for (key, value) in map.iter() {
         is_empty = false;
         has_only_known_keys &= key_tables::PARAMETER.has(key.value);
-        if key.value == "default" || key.value == "type" && is_kind(value) {
+        if key.value == "default" || (key.value == "type" && is_kind(value)) {
             return true;
         }
     }
@@ -229,10 +232,12 @@ fn read_declaration<'t>(
 /// The type that all choices have, if they agree.
 fn common_kind(choices: &[(Yaml<'_>, Value)]) -> ParameterKind {
     let mut kinds = choices.iter().map(|(_, value)| ParameterKind::of(value));
-    kinds
-        .next()
-        .filter(|first| kinds.all(|kind| kind == *first))
-        .unwrap_or_default()
+    let first = kinds.next().unwrap_or_default();
+    if kinds.all(|kind| kind == first) {
+        first
+    } else {
+        ParameterKind::default()
+    }
 }
 
 fn typed_choice(
@@ -300,16 +305,7 @@ fn read_choices<'t>(field: Field<'t>, report: &mut Report<'_>) -> Option<Vec<(Ya
 
 /// The end of a message, if `choices` does not allow the value: `must be one of a, b, found "c"`.
 pub(crate) fn check_choice(choices: &[Value], value: &Value) -> Option<String> {
-    let number = |value: &Value| value.raw_json().parse::<f64>().ok();
-    let is_integer = |value: &Value| ParameterKind::of(value) == ParameterKind::Integer;
-    // `1` and `1.0` are the same choice. Two integers are compared exactly.
-    let is_same = |choice: &Value| {
-        let may_differ_in_form = !(is_integer(choice) && is_integer(value));
-        choice == value
-            || may_differ_in_form && number(choice).is_some() && number(choice) == number(value)
-    };
-
-    if choices.is_empty() || choices.iter().any(is_same) {
+    if choices.is_empty() || choices.iter().any(|choice| is_same_choice(choice, value)) {
         return None;
     }
     let all: Vec<String> = choices
@@ -321,6 +317,22 @@ pub(crate) fn check_choice(choices: &[Value], value: &Value) -> Option<String> {
         all.join(", "),
         sanitize(value.raw_json())
     ))
+}
+
+/// `1` and `1.0` are the same choice. Two integers are compared exactly.
+fn is_same_choice(a: &Value, b: &Value) -> bool {
+    if a == b {
+        return true;
+    }
+    if ParameterKind::of(a) == ParameterKind::Integer
+        && ParameterKind::of(b) == ParameterKind::Integer
+    {
+        return false;
+    }
+    match (a.raw_json().parse::<f64>(), b.raw_json().parse::<f64>()) {
+        (Ok(a), Ok(b)) => a == b,
+        _ => false,
+    }
 }
 
 pub(super) fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ParameterKind> {

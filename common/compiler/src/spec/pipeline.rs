@@ -50,8 +50,9 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     warn_beside_dag(top, report);
     let map = Field { key, value }.map(report)?;
     let fields = Fields::read(map, key_tables::PIPELINE, "`dag`", report);
-    let outside = top.get("parameters");
-    let outside = outside.map(|(key, value)| Field { key, value });
+    let outside = top
+        .get("parameters")
+        .map(|(key, value)| Field { key, value });
     let parameters = match (fields.get("parameters"), outside) {
         (Some(inside), Some(outside)) => {
             let message = "`parameters` is set both inside and outside `dag`";

@@ -14,20 +14,15 @@ pub(crate) fn is_plugin(kind: Spanned<&str>) -> bool {
 
 /// The options of a plugin: those next to its type, then those under `config`.
 pub(crate) fn options<'t>(block: Field<'t>, report: &mut Report<'_>) -> Vec<Field<'t>> {
-    let mut fields = |field: Field<'t>| {
-        let entries = field.map(report).into_iter().flat_map(|map| map.iter());
-        entries
-            .map(|(key, value)| Field { key, value })
-            .collect::<Vec<_>>()
-    };
-
-    let mut options = fields(block);
+    let mut options = block.entries(report).unwrap_or_default();
     let config = options
         .iter()
         .copied()
         .find(|field| field.key.value == "config" && !field.is_empty());
     options.retain(|field| !["type", "config"].contains(&field.key.value));
-    options.extend(config.into_iter().flat_map(fields));
+    if let Some(config) = config {
+        options.extend(config.entries(report).unwrap_or_default());
+    }
     options
 }
 
@@ -42,11 +37,11 @@ pub(crate) fn read(
         config.insert(key.value.to_owned(), to_value(*value, report)?.to_json());
     }
     let plugin = Plugin::new(kind.value.strip_prefix(Plugin::PREFIX)?, &config.into());
-    let reject = |reason: &_| {
+    if let Err(reason) = &plugin {
         let message = format!("invalid plugin `{}`", sanitize(kind.value));
         report
             .error(DiagnosticCode::UnknownType, kind.span, message)
             .help(format!("{reason}"));
-    };
-    plugin.inspect_err(reject).ok()
+    }
+    plugin.ok()
 }

@@ -106,19 +106,17 @@ fn read_retry<'t>(retry: Field<'t>, task: &mut Task, report: &mut Report<'_>) ->
 
 /// Reads the retryable exit codes.
 fn read_exit_codes(field: Field<'_>, report: &mut Report<'_>) -> Vec<u8> {
-    let list = field.list(report);
-    let codes = list
-        .into_iter()
-        .flat_map(|list| list.iter())
-        .filter_map(|value| {
-            Field {
-                key: field.key,
-                value,
-            }
-            .unsigned(1, u64::from(u8::MAX), report)
-            .map(|code| code as u8)
-        });
-    let mut codes: Vec<u8> = codes.collect();
+    let Some(list) = field.list(report) else {
+        return Vec::new();
+    };
+
+    let mut codes = Vec::new();
+    for value in list.iter() {
+        let item = Field { value, ..field };
+        if let Some(code) = item.unsigned(1, u64::from(u8::MAX), report) {
+            codes.push(code as u8);
+        }
+    }
     codes.sort_unstable();
     codes.dedup();
     codes

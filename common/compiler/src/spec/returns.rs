@@ -34,7 +34,7 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Vec<Return> {
     returns
 }
 
-/// Only Python code can return an object.
+/// Checks the entries of `kind: object`, which need Python code and a valid Python name.
 pub(crate) fn check_objects(
     returns: &[Return],
     field: Option<Field<'_>>,
@@ -42,10 +42,10 @@ pub(crate) fn check_objects(
     report: &mut Report<'_>,
 ) {
     let Some(field) = field else { return };
-    for Return { name, .. } in returns
-        .iter()
-        .filter(|value| value.kind == ReturnKind::Object)
-    {
+    for Return { name, kind, .. } in returns {
+        if *kind != ReturnKind::Object {
+            continue;
+        }
         let is_python = matches!(
             function,
             Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_))
@@ -131,8 +131,8 @@ fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
     }
 
     let message = format!("unknown kind `{}`", sanitize(kind.value));
-    let help = did_you_mean(kind.value, known.map(ReturnKind::as_str));
-    let help = help.unwrap_or_else(|| "omit `kind` to pass on any value".to_owned());
+    let help = did_you_mean(kind.value, known.map(ReturnKind::as_str))
+        .unwrap_or_else(|| "omit `kind` to pass on any value".to_owned());
     report
         .error(DiagnosticCode::UnknownType, kind.span, message)
         .help(help);

@@ -22,11 +22,8 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
     };
     let mut names = Vec::new();
     for value in list.iter() {
-        let Some(name) = (Field {
-            key: field.key,
-            value,
-        })
-        .text(report) else {
+        let item = Field { value, ..field };
+        let Some(name) = item.text(report) else {
             continue;
         };
 
@@ -167,8 +164,8 @@ fn read_builtin_source<'t>(
         }),
         _ => {
             let message = format!("unknown secrets provider `{}`", sanitize(kind.value));
-            let help = did_you_mean(kind.value, TYPES);
-            let help = help.unwrap_or_else(|| format!("expected one of: {KNOWN_TYPES}"));
+            let help = did_you_mean(kind.value, TYPES)
+                .unwrap_or_else(|| format!("expected one of: {KNOWN_TYPES}"));
             report
                 .error(DiagnosticCode::UnknownType, kind.span, message)
                 .help(help);

@@ -45,13 +45,14 @@ pub(super) fn read(
         return PipelineSettings::default();
     }
 
-    // A file that also runs on its own is only a group of steps inside another pipeline.
+    // The settings of a nested file are ignored. They apply when the file runs on its own.
     if report.files.as_ref().is_some_and(|files| files.is_nested()) {
         return PipelineSettings::default();
     }
     let partition = fields.get("partition");
-    let partition_name = partition.and_then(|field| field.value.as_map()?.iter().next());
-    let partition_name = partition_name.map(|(name, _)| name.value);
+    let partition_name = partition
+        .and_then(|field| field.value.as_map()?.iter().next())
+        .map(|(name, _)| name.value);
     let triggers = fields
         .get("on")
         .and_then(|on| triggers(on, name, partition_name, report));
@@ -70,11 +71,10 @@ pub(super) fn read(
             .map(|field| alert_rules(field, report))
             .unwrap_or_default(),
     };
-    for parameter in parameters
-        .iter()
-        .filter(|parameter| settings.binds(parameter.name.value))
-    {
-        check_bound_parameter(parameter, report);
+    for parameter in parameters {
+        if settings.binds(parameter.name.value) {
+            check_bound_parameter(parameter, report);
+        }
     }
     settings
 }
@@ -90,7 +90,11 @@ fn check_bound_parameter(parameter: &ParameterSpec<'_>, report: &mut Report<'_>)
         ..
     } = parameter;
     let is_of_schedule = name.value == SCHEDULED_TIME_PARAMETER;
-    let fits = matches!(kind, Any | Text | DateTime) || *kind == Date && !is_of_schedule;
+    let fits = match kind {
+        Any | Text | DateTime => true,
+        Date => !is_of_schedule,
+        _ => false,
+    };
     let conflict = if !fits {
         format!("be {}", describe_kind(*kind))
     } else if !choices.is_empty() {
@@ -347,10 +351,11 @@ fn alert_rule(field: Field<'_>, report: &mut Report<'_>) -> Option<AlertRule> {
     let fields = Fields::read(map, key_tables::ALERT_RULE, "an entry of `notify`", report);
     let notifier = required(field, &fields, "to", EXAMPLE, report)
         .and_then(|to| checked_name(to, "notifier", report));
-    let events = one_or_more(required(field, &fields, "on", EXAMPLE, report)?, report).into_iter();
-    let events =
-        events.filter_map(|event| keyword(event, &AlertEvent::ALL, AlertEvent::as_str, report));
-    let mut events: Vec<AlertEvent> = events.collect();
+    let mut events: Vec<AlertEvent> =
+        one_or_more(required(field, &fields, "on", EXAMPLE, report)?, report)
+            .into_iter()
+            .filter_map(|event| keyword(event, &AlertEvent::ALL, AlertEvent::as_str, report))
+            .collect();
     events.sort();
     events.dedup();
     Some(AlertRule {

@@ -38,10 +38,10 @@ pub(crate) fn read<'t>(
     };
 
     // The type is looked up first, because it decides which keys are allowed.
-    let kind = map.get("type");
-    let kind = kind.map_or(Some("task"), |(key, value)| {
-        read_type(Field { key, value }, report)
-    });
+    let kind = match map.get("type") {
+        Some((key, value)) => read_type(Field { key, value }, report),
+        None => Some("task"),
+    };
     let (keys, owner) = keys_of(kind);
     let fields = Fields::read(map, keys, owner, report);
 
@@ -114,8 +114,8 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> 
         return Some(known);
     }
     let message = format!("unknown step type `{}`", sanitize(name));
-    let help = did_you_mean(name, key_tables::TYPES.iter().copied());
-    let help = help.unwrap_or_else(|| format!("expected one of: {}", key_tables::TYPES.join(", ")));
+    let help = did_you_mean(name, key_tables::TYPES.iter().copied())
+        .unwrap_or_else(|| format!("expected one of: {}", key_tables::TYPES.join(", ")));
     report
         .error(DiagnosticCode::UnknownType, kind.span, message)
         .help(help);
@@ -154,34 +154,37 @@ fn read_description<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> Option<
 
 /// Reads `enabled` and `when`; a disabled step needs no other condition.
 fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<ConditionSpec>> {
+    // `when` is read first, so that its errors are reported for a disabled step too.
     let when = fields
         .get("when")
-        .and_then(|field| Some((field, field.text(report)?)));
-    let parsed = when.and_then(|(field, text)| match condition::parse(text.value) {
+        .and_then(|field| read_when(field, report));
+    if let Some(enabled) = fields.get("enabled")
+        && enabled.boolean(report) == Some(false)
+    {
+        return Some(Box::new(ConditionSpec {
+            span: enabled.key.span,
+            when: None,
+            references: References::default(),
+        }));
+    }
+    when.map(Box::new)
+}
+
+fn read_when(field: Field<'_>, report: &mut Report<'_>) -> Option<ConditionSpec> {
+    let text = field.text(report)?;
+    match condition::parse(text.value) {
         Ok(parsed) => Some(ConditionSpec {
             span: field.key.span,
             when: Some(text.value.to_owned()),
             references: parsed.references,
         }),
         Err(reason) => {
+            let message = format!("invalid `when`: {reason}");
             report
-                .error(
-                    DiagnosticCode::Condition,
-                    text.span,
-                    format!("invalid `when`: {reason}"),
-                )
+                .error(DiagnosticCode::Condition, text.span, message)
                 .help("for example, `when: params.n > 3` or `when: failure()`");
             None
         }
-    });
-    let enabled = fields.get("enabled");
-    match enabled.and_then(|field| Some((field, field.boolean(report)?))) {
-        Some((field, false)) => Some(Box::new(ConditionSpec {
-            span: field.key.span,
-            when: None,
-            references: References::default(),
-        })),
-        _ => parsed.map(Box::new),
     }
 }
 

@@ -32,14 +32,14 @@ impl Suggestion {
         let similar = nearest(name, keys.names());
 
         // `branches` in a map is more likely a misspelt `branch` than a misplaced key.
-        let is_required = |name: &&str| {
-            keys.get(name)
-                .is_some_and(|key| key.presence == Presence::Required)
-        };
-        let misspelling = similar.filter(is_required).map(Suggestion::Misspelling);
-        misspelling
-            .or_else(|| Suggestion::find_elsewhere(name, keys))
-            .or(similar.map(Suggestion::Misspelling))
+        if let Some(similar) = similar
+            && let Some(key) = keys.get(similar)
+            && key.presence == Presence::Required
+        {
+            return Some(Suggestion::Misspelling(similar));
+        }
+
+        Suggestion::find_elsewhere(name, keys).or(similar.map(Suggestion::Misspelling))
     }
 
     /// Looks in the mappings that are easily confused: steps, branches and the top level.
@@ -57,14 +57,13 @@ impl Suggestion {
             .into_iter()
             .chain(STEP_TABLES)
             .chain([&PIPELINE, &CONFIGURATION]);
-        let misplaced = tables
-            .find(|table| table.has(name))
-            .map(Suggestion::Misplaced);
-        misplaced.or_else(|| {
-            let mut entries = foreign_keys::lookup(name);
-            let entry = entries.find(|entry| entry.tables.iter().all(|table| is_outline(table)));
-            entry.map(Suggestion::ForeignElsewhere)
-        })
+        if let Some(table) = tables.find(|table| table.has(name)) {
+            return Some(Suggestion::Misplaced(table));
+        }
+
+        let mut entries = foreign_keys::lookup(name);
+        let entry = entries.find(|entry| entry.tables.iter().all(|table| is_outline(table)));
+        entry.map(Suggestion::ForeignElsewhere)
     }
 
     /// The key of the same mapping that is suggested instead.

@@ -83,11 +83,10 @@ pub(super) fn read_wait<'t>(
     };
 
     let event_key = event.key.value;
-    for key in fields
-        .all()
-        .map(|field| field.key)
-        .filter(|key| key.value != event_key)
-    {
+    for Field { key, .. } in fields.all() {
+        if key.value == event_key {
+            continue;
+        }
         let help = if EVENT_KEYS.contains(&key.value) {
             "use one step for each thing to wait for"
         } else if event_key != "until"
@@ -117,8 +116,10 @@ pub(super) fn read_wait<'t>(
 /// Makes a task with `until` a polled one. Its `timeout` then covers all polls.
 pub(super) fn read_poll_policy(fields: &Fields<'_>, task: &mut Task, report: &mut Report<'_>) {
     if fields.get("until").is_some() {
-        let every = fields.get("every").and_then(|field| field.duration(report));
-        let every = every.unwrap_or(PollPolicy::DEFAULT_INTERVAL);
+        let every = fields
+            .get("every")
+            .and_then(|field| field.duration(report))
+            .unwrap_or(PollPolicy::DEFAULT_INTERVAL);
         task.poll = Some(PollPolicy {
             every,
             timeout: task.time_limit.take(),

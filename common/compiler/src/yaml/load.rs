@@ -333,7 +333,9 @@ impl<'t> Loader<'_, '_, 't> {
                 let first = earlier
                     .iter()
                     .find(|(other, _)| key_of(*other) == key_of(*key));
-                duplicates.extend(first.map(|(first, _)| (index, *first)));
+                if let Some((first, _)) = first {
+                    duplicates.push((index, *first));
+                }
             }
         } else {
             let mut first_seen: HashMap<&str, NodeId> = HashMap::with_capacity(entries.len());

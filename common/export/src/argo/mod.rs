@@ -42,8 +42,15 @@ impl Exporter for ArgoSettings {
                 help: "use only ASCII characters in the name of the pool",
             });
         }
-        let has = |name: &String| self.secrets.iter().any(|secret| secret.variable == *name);
-        (!task.secrets.variables().iter().all(has)).then_some(Limitation {
+        let has_all_secrets = task
+            .secrets
+            .variables()
+            .iter()
+            .all(|name| self.secrets.iter().any(|secret| secret.variable == *name));
+        if has_all_secrets {
+            return None;
+        }
+        Some(Limitation {
             reason: "needs a secret that is not available to pods",
             help: "secrets_from_k8s: …    in the executor options, listing each secret of the step",
         })
@@ -53,7 +60,7 @@ impl Exporter for ArgoSettings {
         true
     }
 
-    /// All finalizers share one pod.
+    /// Rejects finalizers with different pod settings, because all finalizers share one pod.
     fn check_graph(&self, graph: &Graph) -> Vec<Unsupported> {
         let pod = |task: &Task| {
             (
@@ -174,8 +181,8 @@ impl Writer<'_> {
         let pod = self.pod("end", None);
         self.templates.push(pod);
 
-        // A workflow takes the message of its exit handler. That of a template with retries would
-        // only say why there is no further retry.
+        // A workflow takes the message of its exit handler. The pod is wrapped in a step, because
+        // the message of a template with retries would only say why there is no further retry.
         let end = json!({ "name": "end", "template": "end" });
         self.templates
             .push(json!({ "name": "exit", "steps": [[end]] }));
@@ -228,7 +235,8 @@ impl Writer<'_> {
     }
 
     fn arguments(&self) -> Vec<Json> {
-        let argument = |parameter: &Parameter| {
+        let mut arguments = Vec::new();
+        for parameter in self.inputs() {
             let mut input = json!({ "name": parameter.name });
             if let Some(default) = &parameter.default {
                 input["value"] = as_text(parameter.kind, default).into();
@@ -236,33 +244,24 @@ impl Writer<'_> {
             if !parameter.description.is_empty() {
                 input["description"] = parameter.description.as_str().into();
             }
-            input
-        };
-        self.inputs().map(argument).collect()
+            arguments.push(input);
+        }
+        arguments
     }
 }
 
 /// A name that Kubernetes accepts: lowercase letters, digits and dashes.
 fn dns_label(name: &str) -> String {
-    let stem = name.rsplit('/').next().unwrap_or_default();
-    let stem = stem
+    let file_name = name.rsplit('/').next().unwrap_or_default();
+    let stem = file_name
         .strip_suffix(".yaml")
-        .or(stem.strip_suffix(".yml"))
-        .unwrap_or(stem);
-    let clean = |c: char| {
-        if c.is_ascii_alphanumeric() {
-            c.to_ascii_lowercase()
-        } else {
-            '-'
-        }
-    };
-
-    let clean: String = stem.chars().take(NAME_MAX).map(clean).collect();
-    let clean = clean.trim_matches('-');
-    if clean.is_empty() {
-        "dagmar".to_owned()
-    } else {
-        clean.to_owned()
+        .or(file_name.strip_suffix(".yml"))
+        .unwrap_or(file_name);
+    let truncated: String = stem.chars().take(NAME_MAX).collect();
+    let dashed = truncated.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    match dashed.trim_matches('-') {
+        "" => "dagmar".to_owned(),
+        label => label.to_ascii_lowercase(),
     }
 }
 

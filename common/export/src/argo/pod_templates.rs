@@ -36,7 +36,7 @@ impl Writer<'_> {
         let mut template = self.pod("", Some(&task));
         annotate(&mut template, description);
 
-        // Most tasks differ only in what `dagmar execute-step` looks up itself.
+        // Reuse an equal template. Most tasks differ only in what `dagmar execute-step` looks up.
         for existing in &self.templates {
             template["name"] = existing["name"].clone();
             if *existing == template {
@@ -82,10 +82,10 @@ impl Writer<'_> {
         }
 
         // The pod that finalizes the run executes all finalizers.
-        let tasks: Vec<&Task> = task.map_or_else(
-            || finalizer_tasks(self.graph).map(|(_, task)| task).collect(),
-            |task| vec![task],
-        );
+        let tasks: Vec<&Task> = match task {
+            Some(task) => vec![task],
+            None => finalizer_tasks(self.graph).map(|(_, task)| task).collect(),
+        };
         let task = tasks.first().copied();
         if let Some(synchronization) = task.and_then(synchronization) {
             template["synchronization"] = synchronization;
@@ -147,8 +147,8 @@ impl Writer<'_> {
 
     /// The resources of a pod: the defaults, then its override, then the step's own.
     fn resources(&self, task: Option<&Task>) -> Option<Json> {
-        let selected_override = task.and_then(|task| self.argo.override_for(task));
-        let selected_override = selected_override
+        let selected_override = task
+            .and_then(|task| self.argo.override_for(task))
             .and_then(|selected_override| selected_override.container.get("resources"));
         let task_resources = task.and_then(resources::of_task);
         let layers = [
@@ -171,8 +171,12 @@ impl Writer<'_> {
             "--plan",
             plan.as_str(),
         ];
-        let secrets = self.argo.secrets.iter().map(|secret| &*secret.variable);
-        let secrets = secrets.filter(|name| !PUBLIC_VARIABLES.contains(name));
+        let secrets = self
+            .argo
+            .secrets
+            .iter()
+            .map(|secret| &*secret.variable)
+            .filter(|name| !PUBLIC_VARIABLES.contains(name));
         args.extend(secrets.flat_map(|name| ["--masked", name]));
         args.extend(["--message", MESSAGE_FILE]);
         if self.graph.settings.triggers.schedule.is_some() {
@@ -217,25 +221,24 @@ impl Writer<'_> {
             let field = json!({ "fieldPath": format!("metadata.annotations['{INPUT_ANNOTATION_PREFIX}{index}']") });
             json!({ "name": variable(&input.name), "valueFrom": { "fieldRef": field } })
         });
-        let declares = |task: &Task, name: &str| {
-            task.secrets
-                .variables()
-                .iter()
-                .any(|declared| declared == name)
-        };
 
-        let is_required = |name: &str| {
-            tasks.iter().any(|task| declares(task, name))
-                || !self.graph.tasks.iter().any(|task| declares(task, name))
-        };
         let secrets = self.argo.secrets.iter().map(|secret| {
             // A missing secret blocks only the pods whose steps need it.
-            let optional = !is_required(&secret.variable);
+            let is_declared_by = |task: &Task| declares_secret(task, &secret.variable);
+            let optional = !tasks.iter().copied().any(is_declared_by)
+                && self.graph.tasks.iter().any(is_declared_by);
             let reference = json!({ "name": secret.name, "key": secret.key, "optional": optional });
             json!({ "name": secret.variable, "valueFrom": { "secretKeyRef": reference } })
         });
         parameters.chain(secrets).collect()
     }
+}
+
+fn declares_secret(task: &Task, name: &str) -> bool {
+    task.secrets
+        .variables()
+        .iter()
+        .any(|declared| declared == name)
 }
 
 /// The semaphore or the mutex that the pod of a task waits for.

@@ -41,7 +41,8 @@ fn reconcile(merged: &mut Json, last: &Json) {
         };
 
         // Kubernetes requires both to be equal for a device.
-        if max < min || name == GPU && max > min {
+        let is_unequal_device = name == GPU && max > min;
+        if max < min || is_unequal_device {
             if last["requests"][&name].is_null() {
                 merged["requests"][&name] = limit;
             } else {

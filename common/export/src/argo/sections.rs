@@ -5,7 +5,7 @@ use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use serde_json::{Value as Json, json};
 
 use super::{Writer, annotate, dns_label};
-use crate::{escape_name, frame_suffix};
+use crate::{escape_name, frame_suffix, is_finalizer, is_step};
 
 /// The result that a task requires of a predecessor, as far as Argo can observe it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,11 +163,12 @@ impl Writer<'_> {
 
     /// Writes the templates of the sections of a composite, and returns their names.
     fn bodies(&mut self, composite: &Composite, name: &str) -> Vec<String> {
-        let write_body = |body: SectionNo| {
-            let name = self.unique_name(format!("{name}-{}", body.0));
-            self.section(body, &name)
-        };
-        composite.sections().into_iter().map(write_body).collect()
+        let mut templates = Vec::new();
+        for body in composite.sections() {
+            let body_name = self.unique_name(format!("{name}-{}", body.0));
+            templates.push(self.section(body, &body_name));
+        }
+        templates
     }
 
     /// The task that determines which frames of a composite run.
@@ -187,14 +188,9 @@ impl Writer<'_> {
     /// Whether a node is a task of the workflow. Stubs and terminals need no pod, and top-level
     /// finalizers run in the exit handler.
     fn is_task(&self, section: SectionNo, node: NodeNo) -> bool {
-        let is_finalizer = || {
-            let condition = self.graph.condition(section, node);
-            condition.is_some_and(|condition| condition.finalizer.is_some())
-        };
-        let kind = self.graph.section(section).kind(node);
-        let waits = crate::wait_seconds(self.graph, section, node).is_some();
-        (waits || matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_)))
-            && !(section == SectionNo(0) && is_finalizer())
+        let is_top_level_finalizer =
+            section == SectionNo(0) && is_finalizer(self.graph, section, node);
+        is_step(self.graph, section, node) && !is_top_level_finalizer
     }
 
     /// The dependencies of a node, as an Argo `depends` expression.
@@ -206,38 +202,36 @@ impl Writer<'_> {
         let mut sources = Vec::new();
         self.collect_predecessors(number, node, None, &mut sources);
         if condition.is_some_and(|condition| condition.ends_section) {
-            let is_finalizer = |node| {
-                self.graph
-                    .condition(number, node)
-                    .is_some_and(|item| item.ends_section)
-            };
-            let others = section
-                .nodes()
-                .filter(|item| self.is_task(number, *item) && !is_finalizer(*item));
-            sources.extend(others.map(|other| (other, RequiredResult::Ended)));
+            for other in section.nodes() {
+                let also_ends_section = self
+                    .graph
+                    .condition(number, other)
+                    .is_some_and(|condition| condition.ends_section);
+                if self.is_task(number, other) && !also_ends_section {
+                    sources.push((other, RequiredResult::Ended));
+                }
+            }
         }
 
         sources.sort_by_key(|(source, _)| *source);
         sources.dedup();
         let is_chain = !section.is_head(node);
-        let terms = sources.into_iter().map(|(source, required)| {
+        let mut terms = Vec::new();
+        for (source, required) in sources {
             let name = task_name(section, source);
-            match if overrides_edges {
-                RequiredResult::Ended
-            } else {
-                required
-            } {
+            terms.push(match required {
+                _ if overrides_edges => any_result(&name),
                 RequiredResult::Succeeded => format!("{name}.Succeeded"),
                 RequiredResult::Failed => format!("({name}.Failed || {name}.Errored)"),
                 RequiredResult::Ended => any_result(&name),
-            }
-        });
-        let terms: Vec<String> = terms.collect();
-        terms.join(if is_chain && !overrides_edges {
-            " || "
+            });
+        }
+
+        if is_chain && !overrides_edges {
+            terms.join(" || ")
         } else {
-            " && "
-        })
+            terms.join(" && ")
+        }
     }
 
     /// Finds the tasks that precede a node, looking through stubs. `required` is set once a stub
@@ -251,11 +245,10 @@ impl Writer<'_> {
     ) {
         let section = self.graph.section(number);
         for source in section.nodes() {
-            for (kind, _) in section
-                .edges(source)
-                .iter()
-                .filter(|(_, target)| *target == node)
-            {
+            for (kind, target) in section.edges(source).iter() {
+                if target != node {
+                    continue;
+                }
                 if !self.is_task(number, source) {
                     self.collect_predecessors(
                         number,
@@ -297,7 +290,7 @@ fn task_name(section: &Section, node: NodeNo) -> String {
     let numbered = |node: NodeNo| format!("step-{}-{}", node.0, dns_label(section.name(node)));
     let collides = |other| {
         dns_label(section.name(other)) == name
-            || name.starts_with("step-") && numbered(other) == name
+            || (name.starts_with("step-") && numbered(other) == name)
     };
     let is_taken = section
         .nodes()

@@ -12,8 +12,9 @@ impl Writer<'_> {
     /// The machine of a composite.
     pub fn composite(&mut self, number: CompositeNo, step: &str, context: &PathContext) -> Json {
         let composite = self.graph.composite(number).clone();
-        let bodies = composite.sections().into_iter();
-        let bodies: Vec<_> = bodies
+        let bodies: Vec<_> = composite
+            .sections()
+            .into_iter()
             .map(|body| self.section(body, &PathContext::Frame))
             .collect();
         let entry = self.enter(step, &path_expression(step, context));
@@ -22,14 +23,12 @@ impl Writer<'_> {
             CompositeMode::Nested { .. }
             | CompositeMode::Parallel { .. }
             | CompositeMode::Dynamic { .. } => {
-                let keys = composite.sections().into_iter().zip(0..);
-                let keys: Vec<_> = keys
-                    .map(|(body, frame)| composite.frame_key(frame, body).into_owned())
-                    .collect();
-                let frames = keys.iter().zip(bodies);
-                let frames =
-                    frames.map(|(key, body)| self.frame(step, &quote(&frame_suffix(key)), body));
-                let frames: Vec<Json> = frames.collect();
+                let mut frames = Vec::new();
+                let sections = composite.sections().into_iter().zip(bodies);
+                for (frame, (section, body)) in (0..).zip(sections) {
+                    let key = composite.frame_key(frame, section);
+                    frames.push(self.frame(step, &quote(&frame_suffix(&key)), body));
+                }
                 let all = json!({ "Type": "Parallel", "Branches": frames, "ResultPath": null });
                 chain(vec![
                     entry,
@@ -160,8 +159,10 @@ impl Writer<'_> {
             .request
             .store
             .strip_prefix("s3://")
-            .unwrap_or(self.request.store);
-        let location = location.split('?').next().unwrap_or_default();
+            .unwrap_or(self.request.store)
+            .split('?')
+            .next()
+            .unwrap_or_default();
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         let prefix = if prefix.is_empty() {
             String::new()

@@ -34,20 +34,25 @@ impl Exporter for StepFunctionsSettings {
     }
 
     fn check_task(&self, task: &Task) -> Option<Limitation> {
-        let mutex = task.mutex.is_some().then_some(Limitation {
-            reason: "uses a `mutex`",
-            help: "order the steps with `needs` instead of `mutex`",
-        });
-        let pool = task.pool.is_some().then_some(Limitation {
-            reason: "uses a `pool`",
-            help: "limit a map with `max_parallel` instead of `pool`",
-        });
-        mutex
-            .or(pool)
-            .or(task.environment.container.is_some().then_some(Limitation {
+        if task.mutex.is_some() {
+            return Some(Limitation {
+                reason: "uses a `mutex`",
+                help: "order the steps with `needs` instead of `mutex`",
+            });
+        }
+        if task.pool.is_some() {
+            return Some(Limitation {
+                reason: "uses a `pool`",
+                help: "limit a map with `max_parallel` instead of `pool`",
+            });
+        }
+        if task.environment.container.is_some() {
+            return Some(Limitation {
                 reason: "sets its own container",
                 help: "task_definition: …    with an image that contains all required tools",
-            }))
+            });
+        }
+        None
     }
 
     fn check_composite(&self, composite: &Composite, store: &str) -> Option<Limitation> {
@@ -55,7 +60,10 @@ impl Exporter for StepFunctionsSettings {
             composite.mode,
             CompositeMode::Nested { .. } | CompositeMode::Parallel { .. }
         );
-        (!is_fixed && !store.starts_with("s3://")).then_some(Limitation {
+        if is_fixed || store.starts_with("s3://") {
+            return None;
+        }
+        Some(Limitation {
             reason: "needs an S3 store, from which the state machine reads the items or branches \
                      to run",
             help: "store: s3://BUCKET/PREFIX    in the executor options",

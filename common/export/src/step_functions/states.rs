@@ -1,12 +1,12 @@
 //! The states of a section, and the containers in which its steps run.
 
-use dagmar_common::graph::{Graph, MEMORY, NodeKind, Task, amount_of};
+use dagmar_common::graph::{MEMORY, NodeKind, Task, amount_of};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
 use super::{PathContext, Writer, chain, nest};
-use crate::escape_name;
+use crate::{escape_name, is_finalizer, is_step};
 
 /// How often a lost container is restarted, as on Argo. After that its step fails.
 const RESTARTS_MAX: u32 = 4;
@@ -42,8 +42,10 @@ impl Writer<'_> {
     pub fn section(&mut self, number: SectionNo, context: &PathContext) -> Json {
         let mut rounds = Vec::new();
         for round in self.rounds(number) {
-            let branches = round.iter().map(|node| self.step(number, *node, context));
-            let branches: Vec<Json> = branches.collect();
+            let branches: Vec<Json> = round
+                .iter()
+                .map(|node| self.step(number, *node, context))
+                .collect();
             let names: Vec<&str> = round
                 .iter()
                 .map(|node| self.graph.section(number).name(*node))
@@ -63,11 +65,6 @@ impl Writer<'_> {
     fn rounds(&self, number: SectionNo) -> Vec<Vec<NodeNo>> {
         let section = self.graph.section(number);
         let mut levels = vec![0_usize; section.len() as usize];
-        let is_finalizer = |node| {
-            self.graph
-                .condition(number, node)
-                .is_some_and(|condition| condition.finalizer.is_some())
-        };
 
         // Each pass moves steps after their dependencies. One pass per node is enough for a DAG.
         for _ in section.nodes() {
@@ -86,15 +83,17 @@ impl Writer<'_> {
 
         let last = levels.iter().max().map_or(0, |last| last + 1);
         let mut rounds = vec![Vec::new(); 2 * last];
-        for node in section
-            .nodes()
-            .filter(|node| is_step(self.graph, number, *node))
-        {
-            match (is_finalizer(node), number == SectionNo(0)) {
-                // Top-level finalizers run when the run is finalized.
-                (true, true) => {}
-                (true, false) => rounds[last + levels[node.0 as usize]].push(node),
-                (false, _) => rounds[levels[node.0 as usize]].push(node),
+        for node in section.nodes() {
+            if !is_step(self.graph, number, node) {
+                continue;
+            }
+
+            // Top-level finalizers get no round, because they run when the run is finalized.
+            let level = levels[node.0 as usize];
+            if !is_finalizer(self.graph, number, node) {
+                rounds[level].push(node);
+            } else if number != SectionNo(0) {
+                rounds[last + level].push(node);
             }
         }
         rounds.retain(|round| !round.is_empty());
@@ -187,8 +186,9 @@ impl Writer<'_> {
     fn container_command(&self, job: ContainerJob<'_>) -> String {
         let store = self.request.store;
         let plan = self.request.plan.to_string();
-        let args = ["execute-step", "--store", store, "--plan", &plan, "--run"].map(quote);
-        let mut args = args.to_vec();
+        let mut args = ["execute-step", "--store", store, "--plan", &plan, "--run"]
+            .map(quote)
+            .to_vec();
         args.push("$$.Execution.Name".to_owned());
         if self.graph.time_limit.is_some() {
             args.extend([quote("--start-time"), "$$.Execution.StartTime".to_owned()]);
@@ -236,11 +236,4 @@ pub fn path_expression(step: &str, context: &PathContext) -> String {
 /// Quotes a string for use in an expression.
 pub fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
-}
-
-fn is_step(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
-    matches!(
-        graph.section(section).kind(node),
-        NodeKind::Task(_) | NodeKind::Composite(_)
-    ) || crate::wait_seconds(graph, section, node).is_some()
 }

@@ -60,8 +60,9 @@ impl SecretsManager {
             .with_region(&region)
             .build()
             .map_err(|error| AwsError::Client(error.into()))?;
-        let credential = http.block_on(store.credentials().get_credential());
-        let credential = credential.map_err(|error| AwsError::Credentials(error.into()))?;
+        let credential = http
+            .block_on(store.credentials().get_credential())
+            .map_err(|error| AwsError::Credentials(error.into()))?;
         let url = ["AWS_ENDPOINT_URL_SECRETS_MANAGER", "AWS_ENDPOINT_URL"]
             .into_iter()
             .find_map(|name| env::var(name).ok().filter(|url| !url.is_empty()))
@@ -80,8 +81,8 @@ impl SecretsManager {
             ("content-type", "application/x-amz-json-1.1"),
             ("x-amz-target", "secretsmanager.GetSecretValue"),
         ];
-        let request = post(&self.url, &headers, &json!({ "SecretId": id }));
-        let mut request = request.map_err(AwsError::Client)?;
+        let mut request =
+            post(&self.url, &headers, &json!({ "SecretId": id })).map_err(AwsError::Client)?;
         AwsAuthorizer::new(&self.credential, SERVICE, &self.region)
             .try_authorize(&mut request, None)
             .map_err(|error| AwsError::Client(error.into()))?;

@@ -41,10 +41,12 @@ pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values 
             .chars()
             .next()
             .filter(|first| ['"', '\''].contains(first));
-        let (value, remainder) = match quote.map(|quote| parse_quoted(&raw[1..], quote)) {
+        let (value, remainder) = match quote {
             None => (Ok(without_comment(plain).to_owned()), next),
-            Some(Some((value, remainder))) => (Ok(value), remainder),
-            Some(None) => (Err("has an unmatched quote"), next),
+            Some(quote) => match parse_quoted(&raw[1..], quote) {
+                Some((value, remainder)) => (Ok(value), remainder),
+                None => (Err("has an unmatched quote"), next),
+            },
         };
 
         let lookup = |name: &str| {

@@ -29,21 +29,15 @@ pub fn start_run(
     tag: &str,
     name: &str,
 ) -> Result<Vec<(String, String)>, Error> {
-    // Only a coordinator knows the URL of a named tracker.
+    // Only a coordinator knows the URL of a named tracker, so it creates that run at delivery.
     let address = context.tracker_address().cloned();
     let (Some(ServiceAddress::Url(url)), Some(tracker)) = (address, &mut context.tracker) else {
         return Ok(Vec::new());
     };
-    let create = || {
-        let server = WebUrl::parse(&url).map_err(delivery_error)?;
-        MlflowClient::new(&server, MlflowCredentials::FromEnvironment)
-            .and_then(|mlflow| {
-                mlflow.create_run(experiment(tag), name, milliseconds(clock::wall()))
-            })
-            .map_err(delivery_error)
+    let run = match &tracker.mlflow_run_id {
+        Some(run) => run.clone(),
+        None => create_run(&url, tag, name)?,
     };
-
-    let run = tracker.mlflow_run_id.clone().map_or_else(create, Ok)?;
     tracker.mlflow_run_id = Some(run.clone());
     let mut variables = vec![
         ("MLFLOW_TRACKING_URI", url.as_str()),
@@ -59,6 +53,15 @@ pub fn start_run(
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect())
+}
+
+fn create_run(url: &str, tag: &str, name: &str) -> Result<String, Error> {
+    let server = WebUrl::parse(url).map_err(delivery_error)?;
+    let mlflow =
+        MlflowClient::new(&server, MlflowCredentials::FromEnvironment).map_err(delivery_error)?;
+    mlflow
+        .create_run(experiment(tag), name, milliseconds(clock::wall()))
+        .map_err(delivery_error)
 }
 
 #[derive(Debug)]
@@ -142,16 +145,15 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
             return Ok(());
         };
         let is_item = is_item(&node.path);
-        let is_summarized = |name: &str| {
-            source
-                .summary
-                .as_ref()
-                .is_some_and(|summary| summary.metrics.contains_key(name))
-        };
 
         run.for_each_metric(&source, |value| {
             let steps = steps_by_name.get(value.name).copied().unwrap_or(0);
-            let name = if is_item || steps > u32::from(is_summarized(value.name)) {
+            let counts_this_step = source
+                .summary
+                .as_ref()
+                .is_some_and(|summary| summary.metrics.contains_key(value.name));
+            let is_shared_name = steps > u32::from(counts_this_step);
+            let name = if is_item || is_shared_name {
                 format!("{}/{}", node.path, value.name)
             } else {
                 value.name.to_owned()

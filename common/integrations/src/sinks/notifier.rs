@@ -265,7 +265,9 @@ fn summary_json(summary: &RunSummary) -> Json {
 fn slack_message(message: &Json) -> Json {
     let field = |name: &str| message[name].as_str().map(escape_for_slack);
     let mut lines = vec![format!("*{}*", field("text").unwrap_or_default())];
-    lines.extend(field("error").map(|error| format!("```{error}```")));
+    if let Some(error) = field("error") {
+        lines.push(format!("```{error}```"));
+    }
     let details = [
         field("namespace").map(|name| format!("namespace {name}")),
         field("pipeline")

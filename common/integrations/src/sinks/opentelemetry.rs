@@ -110,15 +110,10 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
         parent_spans,
         ..
     } = trace;
-    let ids = |path: &str| (span_id(run, path, 0), parent_of(run, path));
-    for (path, (start, ended)) in &parent_spans {
-        let (id, parent) = ids(path);
-        spans.push(span(
-            &id,
-            Some(&parent),
-            &format_step_path(path),
-            (*start, *ended),
-        ));
+    for (path, times) in &parent_spans {
+        let id = span_id(run, path, 0);
+        let parent = parent_of(run, path);
+        spans.push(span(&id, Some(&parent), &format_step_path(path), *times));
     }
 
     let name = if archived.pipeline.is_empty() {
@@ -131,7 +126,10 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
         &span_id(run, "", 0),
         None,
         name,
-        (record.submitted_at, ended),
+        SpanTimes {
+            start: record.submitted_at,
+            end: ended,
+        },
     );
     root["attributes"] = json!([
         string_attribute("dagmar.run", run.as_str()),
@@ -151,6 +149,12 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
     Ok(spans)
 }
 
+#[derive(Clone, Copy)]
+struct SpanTimes {
+    start: WallTime,
+    end: WallTime,
+}
+
 struct Trace<'a> {
     run: &'a RunId,
     /// The start of a retry. Attempts that had ended by then were sent with an earlier trace.
@@ -158,7 +162,7 @@ struct Trace<'a> {
     ended: WallTime,
     spans: Vec<Json>,
     /// The start of the first attempt and the end of the last one under each path.
-    parent_spans: BTreeMap<String, (WallTime, WallTime)>,
+    parent_spans: BTreeMap<String, SpanTimes>,
 }
 
 impl Trace<'_> {
@@ -173,10 +177,13 @@ impl Trace<'_> {
                 .iter()
                 .find(|later| later.started_at.0 > 0);
             let start = dated.map_or(self.ended, |dated| dated.started_at);
-            let times = (start, start.plus(attempt.duration));
+            let times = SpanTimes {
+                start,
+                end: start.plus(attempt.duration),
+            };
             if self
                 .retried_at
-                .is_some_and(|retried_at| times.1 < retried_at)
+                .is_some_and(|retried_at| times.end < retried_at)
             {
                 continue;
             }
@@ -186,21 +193,22 @@ impl Trace<'_> {
                     .parent_spans
                     .entry(node.path[..end].to_owned())
                     .or_insert(times);
-                *parent = (parent.0.min(times.0), parent.1.max(times.1));
+                parent.start = parent.start.min(times.start);
+                parent.end = parent.end.max(times.end);
             }
             self.spans.push(self.attempt_span(node, index, times));
         }
     }
 
-    fn attempt_span(&self, node: &NodeRecord, index: usize, times: (WallTime, WallTime)) -> Json {
+    fn attempt_span(&self, node: &NodeRecord, index: usize, times: SpanTimes) -> Json {
         let attempt = &node.attempts[index];
         // A lost attempt shares its number with its replacement, which keeps the span id that the
         // step was given.
-        let id = if node
+        let was_replaced = node
             .attempts
             .get(index + 1)
-            .is_some_and(|next| next.number == attempt.number)
-        {
+            .is_some_and(|next| next.number == attempt.number);
+        let id = if was_replaced {
             span_id(
                 self.run,
                 &format!("{}.lost {index}", node.path),
@@ -239,15 +247,15 @@ fn parent_of(run: &RunId, path: &str) -> String {
     )
 }
 
-fn span(id: &str, parent: Option<&str>, name: &str, (start, ended): (WallTime, WallTime)) -> Json {
+fn span(id: &str, parent: Option<&str>, name: &str, times: SpanTimes) -> Json {
     let nanoseconds = |at: WallTime| (i128::from(at.0) * 1_000).to_string();
     json!({
         "spanId": id,
         "parentSpanId": parent.unwrap_or_default(),
         "name": name,
         "kind": 1,
-        "startTimeUnixNano": nanoseconds(start),
-        "endTimeUnixNano": nanoseconds(ended),
+        "startTimeUnixNano": nanoseconds(times.start),
+        "endTimeUnixNano": nanoseconds(times.end),
     })
 }
 

@@ -154,11 +154,10 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), SqlE
     let start = &record.initial_parameters;
     let end = &record.final_parameters;
     let new = end.iter().filter(|(name, _)| find(start, name).is_none());
-    for (name, _) in start
-        .iter()
-        .chain(new)
-        .filter(|(name, _)| OutputKind::Parameter.matches(name))
-    {
+    for (name, _) in start.iter().chain(new) {
+        if !OutputKind::Parameter.matches(name) {
+            continue;
+        }
         let run = record.run_id.as_str();
         let name = &**name;
         emit(vec![
@@ -174,7 +173,7 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), SqlE
 fn emit_metric_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
     run.for_each_node(|node| {
         let step = format_step_path(&node.path);
-        MetricSource::all_of(node).iter().try_for_each(|source| {
+        for source in &MetricSource::all_of(node) {
             run.for_each_metric(source, |value| {
                 let number = step_metrics::number(value.json).filter(|number| number.is_finite());
                 let row = vec![
@@ -190,8 +189,9 @@ fn emit_metric_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> 
                     (value.time.0 > 0).then(|| value.time.rfc3339()),
                 ];
                 emit(row).map_err(write_error)
-            })
-        })
+            })?;
+        }
+        Ok(())
     })
 }
 
@@ -222,13 +222,13 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
             emit_file(&display_path(path), content.hash, content.size)
         });
         match listed {
-            Err(error) if is_unavailable(&error) => artifacts.iter().try_for_each(|artifact| {
-                emit_file(
-                    &display::artifact_name(artifact),
-                    artifact.hash(),
-                    artifact.size(),
-                )
-            }),
+            Err(error) if is_unavailable(&error) => {
+                for artifact in &artifacts {
+                    let name = display::artifact_name(artifact);
+                    emit_file(&name, artifact.hash(), artifact.size())?;
+                }
+                Ok(())
+            }
             listed => listed,
         }
     })

@@ -29,8 +29,10 @@ pub fn replace(
     key: &str,
     rows: RowSource<'_>,
 ) -> Result<(), SqlError> {
-    let runtime = Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(SqlError::Runtime)?;
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(SqlError::Runtime)?;
     let session = Session {
         runtime,
         deadline: Instant::now() + TOTAL_TIMEOUT,
@@ -81,9 +83,9 @@ fn tls_connector() -> Result<MakeRustlsConnect, SqlError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let provider = Arc::new(aws_lc_rs::default_provider());
-    let config =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.map_err(SqlError::Tls)?;
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(SqlError::Tls)?;
     Ok(MakeRustlsConnect::new(
         config.with_root_certificates(roots).with_no_client_auth(),
     ))

@@ -46,7 +46,7 @@ struct ListedFile {
 }
 
 impl LocalInput {
-    /// Finds what is wrong with a path, without reading any file.
+    /// Validates a path, and lists it if it is a directory. No file is read yet.
     pub fn list(
         project: &ProjectDir,
         parameter: &str,
@@ -103,7 +103,7 @@ impl LocalInput {
         })
     }
 
-    /// Also returns the listing of a directory.
+    /// Stores the input. Returns its reference and, for a directory, its listing.
     pub fn store(
         mut self,
         name: PathBuf,
@@ -128,9 +128,10 @@ impl LocalInput {
         meter.add_work(size);
         let (hash, size) = match self.memo.load().hash(stamp) {
             Some(hash) if sink.missing(&[hash])?.is_empty() => (hash, size),
-            Some(hash) => sink
-                .put_hashed(hash, size, file, &self.path)
-                .map(|()| (hash, size))?,
+            Some(hash) => {
+                sink.put_hashed(hash, size, file, &self.path)?;
+                (hash, size)
+            }
             None => sink.put_file(file, &self.path)?,
         };
 
@@ -189,9 +190,9 @@ impl LocalInput {
         }
 
         drop(known);
-        others
-            .into_iter()
-            .try_for_each(|entry| writer.add_entry(entry))?;
+        for entry in others {
+            writer.add_entry(entry)?;
+        }
         let stored = writer.finish(&mut |path| regular_file::open(&self.path.join(path)))?;
 
         // The packs may never arrive, but the next writer asks for each one before it reuses it.
@@ -210,9 +211,9 @@ impl Listing {
         walk.excluded = &[STATE_DIR, ".git"];
         walk.may_follow = Box::new(|_| true);
 
-        // `DAGMAR_DIR` may have given it another name.
-        let state = project.state().canonicalize().ok();
-        let state = state
+        // Skip the state directory by its path as well, because `DAGMAR_DIR` can rename it.
+        let state_dir = project.state().canonicalize().ok();
+        let state = state_dir
             .as_ref()
             .and_then(|state| state.strip_prefix(root).ok());
         let mut listing = Listing::default();
@@ -236,18 +237,9 @@ impl Listing {
     }
 
     fn add(&mut self, location: &Path, path: Box<Path>, found: Found) -> Result<(), Error> {
-        let metadata = || {
-            fs::metadata(location).map_err(|error| match error.kind() {
-                ErrorKind::NotFound if location.is_symlink() => {
-                    Unsupported::Dangling.error(location)
-                }
-                _ => Error::storage("read", location, &error),
-            })
-        };
-
         match found {
             Found::File => {
-                let metadata = metadata()?;
+                let metadata = target_metadata(location)?;
                 let stamp = FileStamp::of(&metadata);
                 let is_executable = is_executable(&metadata);
                 self.files.push(ListedFile {
@@ -257,7 +249,8 @@ impl Listing {
                 });
             }
             Found::Link(target) => {
-                metadata()?;
+                // Reject a dangling link.
+                target_metadata(location)?;
                 self.others.push(Entry {
                     path,
                     kind: EntryKind::Link(target.into()),
@@ -271,6 +264,14 @@ impl Listing {
         }
         Ok(())
     }
+}
+
+/// The metadata of a file, or of the target of a link.
+fn target_metadata(location: &Path) -> Result<Metadata, Error> {
+    fs::metadata(location).map_err(|error| match error.kind() {
+        ErrorKind::NotFound if location.is_symlink() => Unsupported::Dangling.error(location),
+        _ => Error::storage("read", location, &error),
+    })
 }
 
 /// Adds remembered blobs to the work if the destination turns out to lack them.

@@ -35,7 +35,7 @@ impl<'a> Meter<'a> {
         self.update(|progress| progress.total_bytes += bytes);
     }
 
-    /// Listings and repeated requests are not in the total, so they can make it be reached early.
+    /// Records progress. It is capped at the total, which omits listings and repeated requests.
     pub fn advance(&self, bytes: u64) {
         self.update(|progress| {
             progress.done_bytes = progress.total_bytes.min(progress.done_bytes + bytes)

@@ -73,10 +73,10 @@ impl SubmissionBuilder<'_> {
         }
 
         for (name, markers, inputs, value) in listed {
-            let references = self
+            let mut references = self
                 .store(name, markers, inputs, mode)
-                .map_err(in_parameter(name))?;
-            let mut references = references.into_iter();
+                .map_err(in_parameter(name))?
+                .into_iter();
             let mut next = || references.next().ok_or_else(skipped_upload);
             *value = match value.as_text() {
                 Some(_) => next()?.to_value(),
@@ -94,8 +94,8 @@ impl SubmissionBuilder<'_> {
             Marker::Path { location, .. } => data_path(self.project, location),
             Marker::Pickle { .. } => None,
         });
-        let keys = std::iter::once(name.to_owned());
-        let keys = keys.chain((1..DATA_PATHS_MAX).map(|number| format!("{prefix}{number}")));
+        let numbered_keys = (1..DATA_PATHS_MAX).map(|number| format!("{prefix}{number}"));
+        let keys = std::iter::once(name.to_owned()).chain(numbered_keys);
         paths.extend(keys.zip(found));
     }
 
@@ -129,10 +129,11 @@ impl SubmissionBuilder<'_> {
         let mut references = Vec::new();
         let mut listings = Vec::new();
         let mut write = |sink: &mut dyn BlobSink| {
-            // A listing can be too large to keep a copy of, and an upload is rarely repeated.
-            let inputs = listed
-                .take()
-                .map_or_else(|| self.list(parameter, markers), Ok)?;
+            // A repeated upload lists the inputs again, because a listing can be too large to copy.
+            let inputs = match listed.take() {
+                Some(inputs) => inputs,
+                None => self.list(parameter, markers)?,
+            };
             references.clear();
             for (marker, input) in markers.iter().zip(inputs) {
                 let name = match marker {

@@ -52,8 +52,8 @@ pub fn record(
     notices: &Notices,
 ) -> Result<(), Error> {
     let limits = SnapshotLimits::from_environment()?;
-    let graph = graph::decode(graph);
-    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    let graph =
+        graph::decode(graph).map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let root = project.root();
     let started_at = clock::wall();
     let mut gaps = Gaps::default();
@@ -121,7 +121,8 @@ fn take(
             memo,
             has_secret: &has_secret,
         };
-        writer.write(sink).map(|result| written = Some(result))
+        written = Some(writer.write(sink)?);
+        Ok(())
     });
     if let Err(error) = uploaded {
         gaps.add_unexpected(format!("all files ({})", error.message));
@@ -139,24 +140,13 @@ fn take(
     Some((Some(stored.reference.root), identity))
 }
 
-/// The files to record, sorted by path. None if not even those that git tracks fit.
+/// The files to record, sorted by path. None if the tracked files alone exceed the limits.
 fn list(
     checkout: Option<&Checkout>,
     exclusions: &Exclusions<'_>,
     limits: SnapshotLimits,
     gaps: &mut Gaps,
 ) -> Option<Vec<(PathBuf, Metadata)>> {
-    let describe = |exceeded| match exceeded {
-        Exceeded::Files(limit) => {
-            let files = format_count(limit as u64, "file");
-            format!("the project has more than {files}, the limit of {FILES_VARIABLE}")
-        }
-        Exceeded::StoredBytes(limit) => {
-            let size = format_bytes(limit);
-            format!("the project is larger than {size}, the limit of {SIZE_VARIABLE}")
-        }
-    };
-
     let ProjectFiles {
         mut files,
         unreadable,
@@ -165,10 +155,13 @@ fn list(
     } = ProjectFiles::list(exclusions, checkout, Purpose::Record(limits));
     if let Some(exceeded) = exceeded {
         if files.is_empty() {
-            gaps.add_unexpected(format!("all files ({})", describe(exceeded)));
+            gaps.add_unexpected(format!("all files ({})", describe_limit(exceeded)));
             return None;
         }
-        gaps.add_unexpected(format!("all untracked files ({})", describe(exceeded)));
+        gaps.add_unexpected(format!(
+            "all untracked files ({})",
+            describe_limit(exceeded)
+        ));
     }
 
     let mut unreadable: Vec<PathBuf> = unreadable.into_iter().map(|(path, _)| path).collect();
@@ -188,13 +181,26 @@ fn list(
     Some(files)
 }
 
+fn describe_limit(exceeded: Exceeded) -> String {
+    match exceeded {
+        Exceeded::Files(limit) => {
+            let files = format_count(limit as u64, "file");
+            format!("the project has more than {files}, the limit of {FILES_VARIABLE}")
+        }
+        Exceeded::StoredBytes(limit) => {
+            let size = format_bytes(limit);
+            format!("the project is larger than {size}, the limit of {SIZE_VARIABLE}")
+        }
+    }
+}
+
 /// Removes the largest files until the others can be hashed within the limit, and returns them.
 fn remove_unhashable(files: &mut Vec<(PathBuf, Metadata)>, limits: SnapshotLimits) -> Vec<PathBuf> {
     let is_large = |(_, metadata): &mut (PathBuf, Metadata)| {
         metadata.is_file() && metadata.len() > limits.file_bytes
     };
     let mut large: Vec<_> = files.extract_if(.., is_large).collect();
-    large.sort_unstable_by(|a, b| (a.1.len(), &a.0).cmp(&(b.1.len(), &b.0)));
+    large.sort_unstable_by(|(a_path, a), (b_path, b)| (a.len(), a_path).cmp(&(b.len(), b_path)));
     let mut total = 0_u64;
     let mut removed = Vec::new();
     for (path, metadata) in large {
@@ -212,7 +218,7 @@ fn remove_unhashable(files: &mut Vec<(PathBuf, Metadata)>, limits: SnapshotLimit
 #[derive(Default)]
 struct Gaps {
     all: Vec<String>,
-    /// Those that are not by design.
+    /// The gaps that are not by design. The user gets a warning about them.
     unexpected: Vec<String>,
 }
 
@@ -315,10 +321,8 @@ impl SnapshotWriter<'_> {
             let is_credential = match hash {
                 Some(_) => has_credential_name(&path),
                 None => {
-                    is_credential(self.root, &path)
-                        || metadata.is_file()
-                            && metadata.len() <= self.limits.file_bytes
-                            && (self.has_secret)(&path)
+                    let is_stored = metadata.is_file() && metadata.len() <= self.limits.file_bytes;
+                    is_credential(self.root, &path) || (is_stored && (self.has_secret)(&path))
                 }
             };
 
@@ -366,7 +370,7 @@ impl SnapshotWriter<'_> {
         Ok(match known {
             _ if metadata.is_symlink() => Source::Link(fs::read_link(self.root.join(path))?),
             Some(known) if metadata.len() > self.limits.file_bytes => Source::HashOnly(known),
-            // A log may grow meanwhile.
+            // Hash only the listed length, because a file such as a log may still be growing.
             None if metadata.len() > self.limits.file_bytes => {
                 Source::HashOnly(hash(open()?.take(metadata.len()))?)
             }

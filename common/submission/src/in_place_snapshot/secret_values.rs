@@ -9,7 +9,7 @@ use dagmar_common::graph::{Graph, SecretSource};
 use dagmar_integrations::secrets::dotenv;
 use dagmar_storage::regular_file;
 
-/// Shorter values are not masked either.
+/// Shorter values are not searched for, just as they are not masked in logs.
 const VALUE_BYTES_MIN: usize = 4;
 
 /// The secrets of a pipeline that can be read without calling a provider.
@@ -26,8 +26,8 @@ impl SecretValues {
 
         let values = secrets
             .into_iter()
-            .filter_map(|(source, name)| look_up(root, source, name));
-        let values = values.map(|value| value.trim().to_owned());
+            .filter_map(|(source, name)| look_up(root, source, name))
+            .map(|value| value.trim().to_owned());
         SecretValues(
             values
                 .filter(|value| value.len() >= VALUE_BYTES_MIN)
@@ -50,23 +50,27 @@ impl SecretValues {
 }
 
 fn look_up(root: &Path, source: &SecretSource, name: &str) -> Option<String> {
-    // Reading a pipe would take the secret away from the step.
-    let read = |path: &Path| {
-        path.is_file()
-            .then(|| fs::read_to_string(path).ok())
-            .flatten()
-    };
     match source {
         SecretSource::Environment { prefix, suffix } => {
             env::var(format!("{prefix}{name}{suffix}")).ok()
         }
         SecretSource::Dotenv { file } => {
-            let text = read(&root.join(file))?;
+            let text = read_regular_file(&root.join(file))?;
             dotenv::parse(&text, &|name| env::var(name).ok())
                 .remove(name)?
                 .ok()
         }
-        SecretSource::Files { folder } if !folder.is_empty() => read(&root.join(folder).join(name)),
+        SecretSource::Files { folder } if !folder.is_empty() => {
+            read_regular_file(&root.join(folder).join(name))
+        }
         _ => None,
     }
+}
+
+fn read_regular_file(path: &Path) -> Option<String> {
+    // Reading a pipe would take the secret away from the step.
+    if !path.is_file() {
+        return None;
+    }
+    fs::read_to_string(path).ok()
 }

@@ -30,7 +30,8 @@ const VIRTUAL_ENVIRONMENT_MARKER: &str = "pyvenv.cfg";
 const GENERATED_MARKERS: [&str; 3] = [VIRTUAL_ENVIRONMENT_MARKER, "conda-meta", "CACHEDIR.TAG"];
 /// Outside git, the other hidden directories are taken for the state of tools.
 const CONFIGURATION_DIR: &str = ".config";
-/// Directories and ignored files take time, too. This many count as one file.
+/// The walk visits at most this many directory entries for each file that the limits allow,
+/// because directories and ignored files take time too.
 const ENTRIES_PER_FILE: usize = 5;
 const ENTRIES_MIN: usize = 10_000;
 
@@ -57,7 +58,7 @@ pub enum Exceeded {
 pub struct ProjectFiles {
     /// Regular files and links, sorted by path.
     pub files: Vec<(PathBuf, Metadata)>,
-    /// What a user may miss. The tracked files in such a directory are still listed.
+    /// The excluded paths to tell the user about. Tracked files below them are still listed.
     pub excluded: BTreeSet<PathBuf>,
     /// The credential files that an upload leaves out.
     pub credentials: BTreeSet<PathBuf>,
@@ -120,7 +121,7 @@ enum Verdict {
     Include,
     /// A directory with rules of its own.
     Repository,
-    /// Not worth a mention.
+    /// Left out of the walk, without telling the user.
     Skip,
     Exclude,
     Credential,

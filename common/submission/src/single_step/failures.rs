@@ -16,10 +16,22 @@ pub(super) struct Failures {
     /// The path of the section, with a dot at its end; empty for the whole run.
     section: String,
     status: RunStatus,
-    /// Path and label of the current frame of a composite, and of those around it.
-    frames: Vec<(Arc<str>, Arc<str>)>,
-    /// The reported failures, each with the path of its step.
-    reported: Vec<(Arc<str>, String)>,
+    /// The frame that is being read and its enclosing frames, outermost first.
+    frames: Vec<Frame>,
+    reported: Vec<Failure>,
+}
+
+#[derive(Debug)]
+struct Frame {
+    path: Arc<str>,
+    label: Arc<str>,
+}
+
+#[derive(Debug)]
+struct Failure {
+    /// The path of the failed step.
+    path: Arc<str>,
+    json: String,
 }
 
 impl Failures {
@@ -37,18 +49,23 @@ impl Failures {
         match entry {
             RunLogEntry::Frame(frame) => {
                 self.frames
-                    .retain(|(outer, _)| is_below(&frame.path, outer));
-                self.frames.push((frame.path.clone(), frame.label.clone()));
+                    .retain(|outer| is_below(&frame.path, &outer.path));
+                self.frames.push(Frame {
+                    path: frame.path.clone(),
+                    label: frame.label.clone(),
+                });
             }
             RunLogEntry::Node(node)
                 if node.status == NodeStatus::Failed && node.path.starts_with(&self.section) =>
             {
                 // A composite is reported only if no step in it has failed.
                 self.reported
-                    .retain(|(outer, _)| !is_below(&node.path, outer));
+                    .retain(|outer| !is_below(&node.path, &outer.path));
                 if self.reported.len() < FAILURES_REPORTED_MAX {
-                    self.reported
-                        .push((node.path.clone(), self.format_failure(node)));
+                    self.reported.push(Failure {
+                        path: node.path.clone(),
+                        json: self.format_failure(node),
+                    });
                 }
             }
             _ => {}
@@ -56,13 +73,15 @@ impl Failures {
     }
 
     fn format_failure(&self, node: &NodeRecord) -> String {
-        let item = self
+        let innermost_frame = self
             .frames
             .iter()
-            .rfind(|(frame, _)| is_below(&node.path, frame));
-        let item = item.filter(|(_, label)| !label.is_empty());
+            .rfind(|frame| is_below(&node.path, &frame.path));
+        let item = innermost_frame
+            .filter(|frame| !frame.label.is_empty())
+            .map(|frame| Value::infer(&frame.label).raw_json().to_owned());
+
         let last = node.attempts.last();
-        let item = item.map(|(_, label)| Value::infer(label).raw_json().to_owned());
         let reason = match last.and_then(|last| last.reason) {
             Some(reason) if node.reason.is_empty() => display::exit_reason(reason),
             _ => node.reason.to_string(),
@@ -79,52 +98,8 @@ impl Failures {
         section: SectionNo,
         step: NodeNo,
     ) -> Option<PrecedingSteps> {
-        let nodes = graph.section(section);
-        let is_finalizer = |node| {
-            graph
-                .condition(section, node)
-                .is_some_and(|condition| condition.finalizer.is_some())
-        };
-
-        let is_cleanup = is_finalizer(step);
-        let precedes = |node: NodeNo| {
-            if is_cleanup {
-                !is_finalizer(node)
-            } else {
-                nodes
-                    .edges(node)
-                    .iter()
-                    .any(|edge| edge == (EdgeKind::OnFailure, step))
-            }
-        };
-
-        let names: Vec<&str> = nodes
-            .nodes()
-            .filter(|node| precedes(*node))
-            .map(|node| nodes.name(node))
-            .collect();
-        let name_of = |path: &str| {
-            path[self.section.len()..]
-                .split('.')
-                .next()
-                .map(str::to_owned)
-        };
-
-        let reported = self
-            .reported
-            .iter()
-            .filter(|(path, _)| name_of(path).is_some_and(|name| names.contains(&name.as_str())));
-
-        // They are stored in the run context, whose size is limited.
-        let mut budget = LARGE_VALUE_BYTES;
-        let reported = reported
-            .map(|(_, failure)| failure.clone())
-            .take_while(|text| {
-                let remaining = budget.checked_sub(text.len());
-                budget = remaining.unwrap_or_default();
-                remaining.is_some()
-            });
-        let reported: Vec<String> = reported.collect();
+        let is_cleanup = is_finalizer(graph, section, step);
+        let reported = self.failures_of(&preceding_step_names(graph, section, step));
         if !is_cleanup && reported.is_empty() {
             return None;
         }
@@ -141,6 +116,54 @@ impl Failures {
             failures_json: PrecedingResults::failures_json(&reported),
         })
     }
+
+    /// The failures in the named steps of the section, as JSON. The list is cut off to fit into the
+    /// run context, whose size is limited.
+    fn failures_of(&self, step_names: &[&str]) -> Vec<String> {
+        let mut failures = Vec::new();
+        let mut total_bytes = 0;
+        for failure in &self.reported {
+            let path_in_section = &failure.path[self.section.len()..];
+            let step_name = path_in_section.split('.').next().unwrap_or_default();
+            if !step_names.contains(&step_name) {
+                continue;
+            }
+
+            total_bytes += failure.json.len();
+            if total_bytes > LARGE_VALUE_BYTES {
+                break;
+            }
+            failures.push(failure.json.clone());
+        }
+        failures
+    }
+}
+
+/// The steps whose failures `step` is told about: all ordinary steps if it is a cleanup step, and
+/// otherwise the steps that name it in `on_failure`.
+fn preceding_step_names(graph: &Graph, section: SectionNo, step: NodeNo) -> Vec<&str> {
+    let steps = graph.section(section);
+    let is_cleanup = is_finalizer(graph, section, step);
+
+    let mut names = Vec::new();
+    for node in steps.nodes() {
+        let precedes = if is_cleanup {
+            !is_finalizer(graph, section, node)
+        } else {
+            let edges = steps.edges(node);
+            edges.iter().any(|edge| edge == (EdgeKind::OnFailure, step))
+        };
+        if precedes {
+            names.push(steps.name(node));
+        }
+    }
+    names
+}
+
+fn is_finalizer(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
+    graph
+        .condition(section, node)
+        .is_some_and(|condition| condition.finalizer.is_some())
 }
 
 fn is_below(path: &str, outer: &str) -> bool {

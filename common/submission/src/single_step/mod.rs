@@ -56,7 +56,10 @@ impl SubmissionBuilder<'_> {
             None
         };
 
-        let run = latest.map_or_else(|| self.service.resolve(reference), Ok)?;
+        let run = match latest {
+            Some(run) => run,
+            None => self.service.resolve(reference)?,
+        };
         let run_log = self.service.run_log(&run)?;
         source.scheduled_time = run_log.record.context.scheduled_time;
         source
@@ -86,13 +89,11 @@ impl SubmissionBuilder<'_> {
         let mut is_of_file = BTreeMap::new();
         for run in &runs {
             is_of_file.entry(run.pipeline.clone()).or_insert_with(|| {
-                let recorded = || {
-                    self.service
-                        .run_log(&run.run_id)
-                        .map(|log| log.record.context)
-                };
-                run.pipeline == file
-                    || recorded().is_ok_and(|context| context.pipeline_file == file)
+                if run.pipeline == file {
+                    return true;
+                }
+                let run_log = self.service.run_log(&run.run_id);
+                run_log.is_ok_and(|log| log.record.context.pipeline_file == file)
             });
         }
 
@@ -119,11 +120,12 @@ impl SubmissionBuilder<'_> {
             .map(|recorded| (recorded.run, recorded.inputs))
             .unzip();
         let mut inputs = inputs.unwrap_or_default();
-        let explicit = source
+        let explicit: Vec<&str> = source
             .arguments
             .iter()
-            .filter_map(|argument| argument.split_once('='));
-        let explicit: Vec<&str> = explicit.map(|(name, _)| name).collect();
+            .filter_map(|argument| argument.split_once('='))
+            .map(|(name, _)| name)
+            .collect();
         inputs
             .overrides
             .extend(explicit.iter().copied().map(Arc::from));
@@ -239,7 +241,7 @@ impl StepInputs {
     }
 }
 
-/// The recorded parameters of a step, with those of its `with` under the names that they came from.
+/// The recorded parameters of a step. An entry `a: $b` of its `with` is renamed from `a` to `b`.
 fn under_scope_names(graph: &Graph, path: &str, recorded: &[(Arc<str>, Value)]) -> Values {
     let step = graph
         .resolve_path(path)
@@ -271,7 +273,10 @@ impl SingleStep {
         inputs: StepInputs,
         service: &dyn RunService,
     ) -> Result<Self, Error> {
-        let location = step.map_or_else(|| only_task(pipeline), |step| locate(pipeline, step))?;
+        let location = match step {
+            Some(step) => locate(pipeline, step)?,
+            None => only_task(pipeline)?,
+        };
         let mut parameters: BTreeMap<_, _> = parameters.into_iter().collect();
         for (composite, frame) in &location.frames {
             let provided =
@@ -323,10 +328,10 @@ impl SingleStep {
             parameters: declared,
             ..
         } = &mut self.graph;
-        for argument in tasks
+        let arguments = tasks
             .iter_mut()
-            .flat_map(|task| task.arguments.iter_mut().flatten())
-        {
+            .flat_map(|task| task.arguments.iter_mut().flatten());
+        for argument in arguments {
             let name = argument.name().to_owned();
             if explicit.contains(&name.as_str())
                 && declared.iter().all(|parameter| parameter.name != name)
@@ -420,10 +425,10 @@ fn frame_values(
             items, index_as, ..
         } => {
             let mut values = index(index_as);
-            if !items
+            let is_item_given = items
                 .item_names()
-                .all(|name| overrides.iter().any(|overridden| **overridden == *name))
-            {
+                .all(|name| overrides.iter().any(|overridden| **overridden == *name));
+            if !is_item_given {
                 values.extend(items::item_values(items, frame, outer, service)?);
             }
             values
@@ -512,7 +517,9 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
                 };
                 section = body;
                 // A reducer has no item.
-                frames.extend((composite.reducer() != Some(body)).then_some((composite, frame)));
+                if composite.reducer() != Some(body) {
+                    frames.push((composite, frame));
+                }
             }
             (NodeKind::Composite(composite), None) => {
                 let composite = graph.composite(composite);
@@ -542,16 +549,14 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
 fn only_task(graph: &Graph) -> Result<TaskLocation<'_>, Error> {
     let root = graph.root();
     let mut nodes = root.nodes();
-    match (
-        nodes.next().map(|node| (node, root.kind(node))),
-        nodes.next(),
-    ) {
-        (Some((node, NodeKind::Task(task))), None) => Ok(TaskLocation {
+    if let (Some(node), None) = (nodes.next(), nodes.next())
+        && let NodeKind::Task(task) = root.kind(node)
+    {
+        return Ok(TaskLocation {
             node: (SectionNo(0), node),
             task: graph.task(task),
             frames: Vec::new(),
-        }),
-        _ => Err(Error::new(Code::Usage, "--debug requires a single step")
-            .with_help("--step NAME --debug")),
+        });
     }
+    Err(Error::new(Code::Usage, "--debug requires a single step").with_help("--step NAME --debug"))
 }
