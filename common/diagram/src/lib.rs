@@ -1,22 +1,22 @@
 //! Diagrams of graphs and runs: layouts, SVG, DOT, Mermaid and JSON, timelines, and metric charts.
 
-mod formats;
 mod layout;
 mod metric_charts;
 mod states;
 mod sugiyama;
 mod svg;
+mod text_formats;
 mod timeline;
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
 use dagmar_common::record::RunLogEntry;
-pub use formats::{dot, json, mermaid};
 pub use layout::{Diagram, Line, Shape, ShapeKind};
 pub use metric_charts::{MetricPanel, metrics_svg};
 pub use states::{ShapeState, StepStates};
 pub use svg::escape_xml;
 use svg::svg;
+pub use text_formats::{dot, json, mermaid};
 pub use timeline::timeline_svg;
 
 /// Renders a graph as SVG, with step states if there are run log entries.

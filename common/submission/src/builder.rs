@@ -16,7 +16,7 @@ use dagmar_integrations::sinks::mlflow_tracker;
 
 use crate::data_parameters::DataMode;
 use crate::python::PythonLoader;
-use crate::{ProjectDir, code_snapshot, git, in_place, in_place_snapshot, run_names};
+use crate::{ProjectDir, code_snapshot, git, in_place_conflicts, in_place_snapshot, run_names};
 
 /// Builds submissions for one service. It decides what differs between a directory and a cluster,
 /// such as whether steps need a snapshot of the code.
@@ -186,7 +186,7 @@ impl<'a> SubmissionBuilder<'a> {
         self.add_in_place_snapshot(&mut submission)?;
         if may_share_files {
             edit_graph(&mut submission, |graph| {
-                for notice in in_place::serialize_conflicting_frames(graph) {
+                for notice in in_place_conflicts::serialize_conflicting_frames(graph) {
                     self.notices.info(notice);
                 }
             })?;

@@ -5,7 +5,7 @@ mod cycle;
 mod finalizers;
 mod implicit_parameters;
 mod links;
-mod lint;
+mod map_inputs;
 mod output_conflicts;
 mod python_values;
 mod references;
@@ -49,7 +49,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
         .parameters
         .iter()
         .map(|parameter| (parameter.name.value, parameter));
-    lint::check_map_inputs(&spec.root, &by_name.collect(), &mut Vec::new(), report);
+    map_inputs::check(&spec.root, &by_name.collect(), &mut Vec::new(), report);
     for parameter in spec.parameters {
         lowering.graph.parameters.push(Parameter {
             name: parameter.name.value.to_owned(),

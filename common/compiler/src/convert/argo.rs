@@ -1,7 +1,7 @@
 //! Conversion of the Argo options of Magnus and runnable.
 
 use super::edits::{Edit, add_before, apply, comment_out, remove};
-use super::files::{maps_in, syntax_errors, text_of, walk, with_root};
+use super::yaml_rules::{maps_in, syntax_errors, text_of, walk, with_root};
 use super::{Conversion, ConversionNote};
 use crate::diagnostic::Report;
 use crate::source::Source;

@@ -3,15 +3,15 @@
 
 mod argo;
 mod edits;
-mod files;
 mod python;
 #[cfg(test)]
 mod tests;
+mod yaml_rules;
 
 use std::path::Path;
 
-use files::{convert_configuration, convert_pipeline, has_key, syntax_errors};
 use python::convert_python;
+use yaml_rules::{convert_configuration, convert_pipeline, has_key, syntax_errors};
 
 use crate::spec::key_tables;
 

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use super::files::{convert_configuration, convert_pipeline};
 use super::python::convert_python;
+use super::yaml_rules::{convert_configuration, convert_pipeline};
 use super::{Conversion, ConversionNote, convert};
 
 fn note_texts(notes: &[ConversionNote]) -> Vec<&str> {

@@ -1,8 +1,8 @@
 //! Diagnostics: errors and warnings about a text, each with a code, a location and help.
 
 mod code;
-pub(crate) mod origin;
 mod render;
+pub(crate) mod source_map;
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ pub(crate) use dagmar_common::error::sanitize;
 use dagmar_common::graph::{CacheDefaults, LocalCapacity, ValueDefaults};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_STEPS_MAX;
-use origin::Origins;
+use source_map::Origins;
 
 use crate::configuration::Configuration;
 use crate::nested_pipelines::FileStack;

@@ -8,7 +8,7 @@ use dagmar_common::limits::ENV_BYTES_MAX;
 use dagmar_common::time::Span;
 
 use super::field_reader::{Field, Fields};
-use super::{cache, foreign_templates, python, retry_and_limits};
+use super::{cache, foreign_templates, python_environment, retry_and_limits};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::{Map, View};
 
@@ -79,7 +79,7 @@ impl Defaults<'_> {
         }
         if let Some(field) = fields.get("python") {
             (merged.python, merged.environment.python) = match field.value.view() {
-                View::Map(_) => (None, python::read(field, report)),
+                View::Map(_) => (None, python_environment::read(field, report)),
                 _ if !names_interpreter(field) => (None, None),
                 _ => (read_path(field, report).or(merged.python), None),
             };

@@ -19,7 +19,7 @@ mod parameter;
 mod pipeline;
 mod placement;
 pub(crate) mod plugin;
-mod python;
+mod python_environment;
 mod result;
 mod retry_and_limits;
 pub(crate) mod returns;

@@ -6,7 +6,7 @@ use dagmar_common::limits::{PIPELINE_DEPTH_MAX, PIPELINE_FILE_BYTES_MAX, PIPELIN
 use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::{Content, Node, NodeId, Tree};
-use crate::diagnostic::{DiagnosticCode, Report, origin, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize, source_map};
 use crate::source::SourceSpan;
 
 /// Mappings with more keys use a hash set to find duplicates.
@@ -223,7 +223,7 @@ impl<'t> Loader<'_, '_, 't> {
             return;
         };
         let text = |id: &NodeId| self.tree.nodes[id.0 as usize].content.text();
-        if text(key) == origin::KEY {
+        if text(key) == source_map::KEY {
             self.report.origins.add(span, text(value));
         }
     }

@@ -17,7 +17,9 @@ use dagmar_daemon::clock;
 use super::{EndedRun, RunSink};
 use crate::WebUrl;
 use crate::destinations::DestinationOrigin;
-use crate::mlflow::{METRICS_MAX, MlflowClient, MlflowCredentials, MlflowMetric, TerminalStatus};
+use crate::mlflow_client::{
+    METRICS_MAX, MlflowClient, MlflowCredentials, MlflowMetric, TerminalStatus,
+};
 
 /// The experiment of runs without a tag.
 const DEFAULT_EXPERIMENT: &str = "Default";

@@ -3,6 +3,7 @@
 //! Tracked files come from the index of git, and the others from a walk. `git status` would list
 //! the same files, but it cannot be stopped, and it needs a repository.
 
+mod secrets_and_data;
 #[cfg(test)]
 mod tests;
 
@@ -17,9 +18,10 @@ use dagmar_storage::credential_files::is_credential;
 use dagmar_storage::is_ignored_dir;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
+pub use self::secrets_and_data::Exclusions;
+use crate::STATE_DIR;
 use crate::git::Checkout;
 use crate::in_place_snapshot::SnapshotLimits;
-use crate::{Exclusions, STATE_DIR};
 
 const GIT_DIR: &str = ".git";
 const IGNORE_FILE: &str = ".gitignore";

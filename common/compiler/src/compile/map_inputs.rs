@@ -1,4 +1,4 @@
-//! Warnings about valid but suspicious pipelines. See also `chains`.
+//! Checks the declared types of the parameters that maps iterate over.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use crate::source::Spanned;
 use crate::spec::{BodySpec, ModeSpec, ParameterSpec, SectionSpec, StepKind, describe_kind};
 
 /// Warns about maps over a parameter whose declared type is neither a list nor a directory.
-pub(super) fn check_map_inputs<'s>(
+pub(super) fn check<'s>(
     section: &'s SectionSpec<'_>,
     parameters: &HashMap<&str, &ParameterSpec<'_>>,
     bound: &mut Vec<&'s str>,
@@ -36,7 +36,7 @@ pub(super) fn check_map_inputs<'s>(
 
         for branch in &composite.branches {
             if let BodySpec::Section(section) = &branch.body {
-                check_map_inputs(section, parameters, bound, report);
+                check(section, parameters, bound, report);
             }
         }
         bound.truncate(depth);
