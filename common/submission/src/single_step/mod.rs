@@ -2,6 +2,7 @@
 
 mod failures;
 mod items;
+mod task_lookup;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,25 +10,23 @@ use std::sync::Arc;
 
 use dagmar_api::{RunLog, RunService, list_runs, no_such_attempt, no_such_step};
 use dagmar_common::context::{PrecedingSteps, RunContext};
-use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
     self, Composite, CompositeMode, Function, Graph, NodeKind, SectionBuilder, StepArgument, Task,
     TaskCommand,
 };
-use dagmar_common::ids::{Digest, NodeNo, RunId, SectionNo, TaskNo};
+use dagmar_common::ids::{Digest, NodeNo, RunId, TaskNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter;
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunLogEntry, unfold};
-use dagmar_common::step_path::{format_step_path, parse_step_path};
+use dagmar_common::step_path::format_step_path;
 use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
 use failures::Failures;
+use task_lookup::{locate, only_task, only_task_of_frame};
 
 use crate::SubmissionBuilder;
-
-/// How many steps an error lists.
-const LISTED_STEPS_MAX: usize = 20;
 
 /// How many runs are searched for `@latest`.
 const SEARCHED_RUNS_MAX: usize = 1_000;
@@ -444,119 +443,4 @@ fn frame_values(
         }
         CompositeMode::Parallel { .. } | CompositeMode::Conditional { .. } => Values::new(),
     })
-}
-
-struct TaskLocation<'g> {
-    node: (SectionNo, NodeNo),
-    task: &'g Task,
-    /// The frames around the task, outermost first.
-    frames: Vec<(&'g Composite, u32)>,
-}
-
-/// The steps of the frame at `path`, such as an item of a map.
-fn frame_body(graph: &Graph, path: &str) -> Option<SectionNo> {
-    let (owner, key) = path.rsplit_once('.')?;
-    let owner = graph.resolve_path(owner)?.pop()?;
-    let NodeKind::Composite(composite) = graph.section(owner.section).kind(owner.node) else {
-        return None;
-    };
-    graph
-        .composite(composite)
-        .frames_with_key(key)
-        .first()
-        .map(|(_, body)| *body)
-}
-
-/// The path of the task that is the only step of the frame at `path`.
-fn only_task_of_frame(graph: &Graph, path: &str) -> Option<String> {
-    let body = graph.section(frame_body(graph, path)?);
-    let mut nodes = body.nodes();
-    let (node, None) = (nodes.next()?, nodes.next()) else {
-        return None;
-    };
-    matches!(body.kind(node), NodeKind::Task(_)).then(|| format!("{path}.{}", body.name(node)))
-}
-
-/// The error for a `step` that is the frame at `frame_path`, or its composite.
-fn not_a_task(graph: &Graph, step: &str, frame_path: &str, body: SectionNo) -> Error {
-    let body = graph.section(body);
-    let inner = body.nodes().next().map_or("STEP", |node| body.name(node));
-    let inner = format_step_path(&format!("{frame_path}.{inner}"));
-    let message = format!(
-        "{} contains other steps and cannot run on its own",
-        sanitize(step)
-    );
-    Error::new(Code::Usage, message).with_help(format!("--step '{inner}'    runs one of them"))
-}
-
-fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
-    let path = parse_step_path(step)?;
-    let path = only_task_of_frame(graph, &path).unwrap_or(path);
-    if let Some(body) = frame_body(graph, &path) {
-        return Err(not_a_task(graph, step, &path, body));
-    }
-
-    let mut section = SectionNo(0);
-    let mut parts = path.split('.');
-    let mut frames = Vec::new();
-    while let Some(name) = parts.next() {
-        let steps = graph.section(section);
-        let Some(node) = steps.find(name) else { break };
-        match (steps.kind(node), parts.next()) {
-            (NodeKind::Task(task), None) => {
-                return Ok(TaskLocation {
-                    node: (section, node),
-                    task: graph.task(task),
-                    frames,
-                });
-            }
-            (NodeKind::Composite(composite), Some(key)) => {
-                let composite = graph.composite(composite);
-                let Some((frame, body)) = composite.frames_with_key(key).first().copied() else {
-                    break;
-                };
-                section = body;
-                // A reducer has no item.
-                if composite.reducer() != Some(body) {
-                    frames.push((composite, frame));
-                }
-            }
-            (NodeKind::Composite(composite), None) => {
-                let composite = graph.composite(composite);
-                let Some(body) = composite.sections().first().copied() else {
-                    break;
-                };
-                let frame_path = format!("{path}.{}", composite.frame_key(0, body));
-                return Err(not_a_task(graph, step, &frame_path, body));
-            }
-            _ => break,
-        }
-    }
-
-    let root = graph.root();
-    let names: Vec<&str> = root
-        .nodes()
-        .map(|node| root.name(node))
-        .take(LISTED_STEPS_MAX)
-        .collect();
-    Err(Error::new(
-        Code::NotFound,
-        format!("the pipeline has no task {}", sanitize(step)),
-    )
-    .with_detail(format!("available steps: {}", names.join(", "))))
-}
-
-fn only_task(graph: &Graph) -> Result<TaskLocation<'_>, Error> {
-    let root = graph.root();
-    let mut nodes = root.nodes();
-    if let (Some(node), None) = (nodes.next(), nodes.next())
-        && let NodeKind::Task(task) = root.kind(node)
-    {
-        return Ok(TaskLocation {
-            node: (SectionNo(0), node),
-            task: graph.task(task),
-            frames: Vec::new(),
-        });
-    }
-    Err(Error::new(Code::Usage, "--debug requires a single step").with_help("--step NAME --debug"))
 }
