@@ -41,6 +41,7 @@ pub mod template;
 #[cfg(test)]
 mod test_random;
 pub mod time;
+pub mod token_lifetimes;
 pub mod trace_ids;
 pub mod usage;
 pub mod value;

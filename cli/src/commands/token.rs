@@ -9,6 +9,9 @@ use dagmar_client::connection::{Address, Scheme};
 use dagmar_common::error::shell_quote;
 use dagmar_common::member::Role;
 use dagmar_common::time::Span;
+use dagmar_common::token_lifetimes::{
+    API_TOKEN_DAYS_DEFAULT, API_TOKEN_DAYS_MAX, JOIN_TOKEN_HOURS_DEFAULT, JOIN_TOKEN_HOURS_MAX,
+};
 use dagmar_proto::convert::{duration, role_to_wire};
 use dagmar_proto::v1;
 use dagmar_proto::v1::revoke_request::Target;
@@ -80,12 +83,12 @@ pub struct CreateArguments {
     #[arg(long, conflicts_with = "label")]
     no_labels: bool,
     /// Number of days until the API token expires
-    #[arg(long, requires = "program", default_value_t = 90)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=366))]
+    #[arg(long, requires = "program", default_value_t = API_TOKEN_DAYS_DEFAULT)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=API_TOKEN_DAYS_MAX))]
     days: u64,
     /// Number of hours until the join token expires
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=720))]
-    #[arg(conflicts_with = "program")]
+    #[arg(long, default_value_t = JOIN_TOKEN_HOURS_DEFAULT, conflicts_with = "program")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=JOIN_TOKEN_HOURS_MAX))]
     hours: u64,
     /// Maximum number of times the join token can be used
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]

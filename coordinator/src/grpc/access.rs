@@ -7,6 +7,9 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::member::{MemberId, Role};
 use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_common::token_lifetimes::{
+    API_TOKEN_DAYS_DEFAULT, API_TOKEN_DAYS_MAX, JOIN_TOKEN_HOURS_DEFAULT, JOIN_TOKEN_HOURS_MAX,
+};
 use dagmar_coordinator_core::members::{
     Administrator, Invitation, MemberChange, MemberKind, MemberRow, MemberTable, TokenKind,
     TokenRow,
@@ -25,15 +28,9 @@ use crate::auth::members::{Members, new_token};
 use crate::auth::random_id;
 use crate::refusals::malformed_error;
 
-/// The default and maximum lifetime of a join token.
-const JOIN_TOKEN_LIFETIME: Span = Span::from_secs(3_600);
-const JOIN_TOKEN_LIFETIME_MAX: Span = Span::from_secs(30 * 24 * 3_600);
 /// Small, because these requests can be unauthenticated.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 const TOKEN_USES_MAX: u32 = 10_000;
-/// The default and maximum lifetime of an API token.
-const API_TOKEN_LIFETIME: Span = Span::from_secs(90 * 24 * 3_600);
-const API_TOKEN_LIFETIME_MAX: Span = Span::from_secs(366 * 24 * 3_600);
 
 pub struct AccessGrpc {
     members: Arc<Members>,
@@ -221,11 +218,7 @@ fn invitation(by: Administrator, request: v1::CreateTokenRequest) -> Result<Invi
         _ => request.name,
     };
 
-    let (lifetime, lifetime_max) = if request.api_token {
-        (API_TOKEN_LIFETIME, API_TOKEN_LIFETIME_MAX)
-    } else {
-        (JOIN_TOKEN_LIFETIME, JOIN_TOKEN_LIFETIME_MAX)
-    };
+    let lifetime = token_lifetime(request.api_token, request.ttl.as_ref().map(span));
 
     let labels = request
         .allowed_labels
@@ -238,15 +231,21 @@ fn invitation(by: Administrator, request: v1::CreateTokenRequest) -> Result<Invi
         scope: scope(Some(role), &request.namespaces, request.all_namespaces)?,
         labels: labels.map(|labels| labels.map(|label| (label.key, label.value)).collect()),
         reuse: request.reuse,
-        token: new_token(
-            request
-                .ttl
-                .as_ref()
-                .map_or(lifetime, span)
-                .min(lifetime_max),
-        )?,
+        token: new_token(lifetime)?,
         max_uses: (!request.api_token).then(|| request.max_uses.clamp(1, TOKEN_USES_MAX)),
     })
+}
+
+/// The requested lifetime or the default, shortened to the maximum for this kind of token.
+fn token_lifetime(is_api_token: bool, requested: Option<Span>) -> Span {
+    let (default_hours, max_hours) = if is_api_token {
+        (API_TOKEN_DAYS_DEFAULT * 24, API_TOKEN_DAYS_MAX * 24)
+    } else {
+        (JOIN_TOKEN_HOURS_DEFAULT, JOIN_TOKEN_HOURS_MAX)
+    };
+    requested
+        .unwrap_or(Span::from_secs(default_hours * 3_600))
+        .min(Span::from_secs(max_hours * 3_600))
 }
 
 fn scope(role: Option<Role>, names: &[String], all: bool) -> Result<NamespaceSet, Error> {
