@@ -21,7 +21,7 @@ use dagmar_runs::history::segment::EntryKind;
 use dagmar_storage::prerelease;
 
 use crate::history::store::{SegmentStore, position_of};
-use crate::raft::driver::snapshotting;
+use crate::raft::driver::snapshot_writer;
 use crate::raft::open::{random_u128, read_only};
 use crate::raft::peers::{replica_id_of, storage_id};
 use crate::raft::replay::{self, RestoreFailure};
@@ -191,7 +191,7 @@ fn write_log(
         membership,
     };
     let snapshots = Box::new(LocalSnapshots::new(log_dir, owner.cluster));
-    let written = snapshotting::write(state.freeze(), base.clone(), snapshots);
+    let written = snapshot_writer::write(state.freeze(), base.clone(), snapshots);
     written.map_err(|error| restore_error(&error))?;
 
     let hard_state = HardState {

@@ -1,29 +1,30 @@
 //! The coordinator daemon: the log of a data directory, and one port for clients and workers.
 
+mod addresses;
 mod arguments;
+mod cluster_member;
+mod data_dir;
 mod file_ownership;
 mod host_memory;
-mod members;
 mod recovery;
 
-use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, Permissions};
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
+use addresses::{external_address, listen, listen_error, ui_url};
 pub use arguments::{CoordinatorAction, CoordinatorArguments};
-use dagmar_client::connection::{Address, DEFAULT_PORT, install_crypto_provider};
-use dagmar_common::error::{Code, Error, describe_io_error};
+use cluster_member::ClusterMember;
+use dagmar_client::connection::{Address, install_crypto_provider};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::limits::CACHE_BYTES_DEFAULT;
 use dagmar_daemon::systemd;
 use dagmar_monitoring::Recorder;
 use dagmar_proto::DESCRIPTORS;
-use dagmar_storage::{SharedStore, files, ignore_if_empty, prerelease};
-use members::ClusterMember;
+use dagmar_storage::{SharedStore, files, prerelease};
+use data_dir::prepare_data_dir;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::wrappers::ReceiverStream;
@@ -88,7 +89,7 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
     arguments.log.init();
     dagmar_daemon::raise_open_file_limit();
     install_crypto_provider();
-    let arguments = &members::resolve_member_list(arguments)?;
+    let arguments = &cluster_member::resolve_member_list(arguments)?;
     let watermark = LocalLogStore::watermark(&arguments.data.join("log"));
     prerelease::check_directory(&arguments.data, [watermark])?;
     let owner = file_ownership::DataOwner::find(arguments);
@@ -233,7 +234,13 @@ impl<'a> Daemon<'a> {
         let durable = store.as_ref().filter(|named| !named.store.is_private());
         let backups = durable
             .map(|named| {
-                members::start_backups(&named.store, data_dir, driver, runtime, roster.clone())
+                cluster_member::start_backups(
+                    &named.store,
+                    data_dir,
+                    driver,
+                    runtime,
+                    roster.clone(),
+                )
             })
             .transpose()?;
         let audit_segments =
@@ -597,124 +604,4 @@ fn add_reflection_and_health(routes: Routes) -> Result<Routes, Error> {
         .add_service(describe().build_v1().map_err(to_error)?)
         .add_service(describe().build_v1alpha().map_err(to_error)?)
         .add_service(health))
-}
-
-/// Listens on the address, and also on loopback, where local clients look for the coordinator.
-fn listen(address: SocketAddr) -> Result<(SocketAddr, Vec<TcpListener>), Error> {
-    let bind = |address: SocketAddr| {
-        let listener = TcpListener::bind(address);
-        let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
-        bound.map_err(|error| listen_error(address, &error))
-    };
-    let (address, first) = bind(address)?;
-    let mut listeners = vec![first];
-    if !address.ip().is_unspecified() && !address.ip().is_loopback() {
-        listeners.push(bind(SocketAddr::from((Ipv4Addr::LOCALHOST, address.port())))?.1);
-    }
-    Ok((address, listeners))
-}
-
-/// The URL at which the readers of an alert find the web UI.
-fn ui_url(arguments: &CoordinatorArguments, address: SocketAddr) -> String {
-    if let Some(url) = &arguments.ui_url {
-        return url.as_str().to_owned();
-    }
-    // Plain HTTP is served only on loopback.
-    let external = external_address(arguments.advertise.as_ref(), address);
-    external.map_or_else(
-        || format!("http://{address}"),
-        |external| format!("https://{external}"),
-    )
-}
-
-/// The address for other machines; `None` if only this machine is served.
-fn external_address(advertised: Option<&Address>, address: SocketAddr) -> Option<String> {
-    if let Some(advertised) = advertised {
-        return Some(advertised.to_string());
-    }
-    if !address.ip().is_unspecified() {
-        return Some(address)
-            .filter(|bound| !bound.ip().is_loopback())
-            .map(|bound| bound.to_string());
-    }
-
-    // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
-    let route = || {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        socket.connect((Ipv4Addr::new(198, 51, 100, 1), DEFAULT_PORT))?;
-        socket.local_addr()
-    };
-
-    let host = route()
-        .map(|address| address.ip().to_string())
-        .unwrap_or_else(|_| {
-            rustix::system::uname()
-                .nodename()
-                .to_string_lossy()
-                .into_owned()
-        });
-    Some(format!("{host}:{}", address.port()))
-}
-
-fn listen_error(address: SocketAddr, cause: &io::Error) -> Error {
-    let error = Error::new(Code::Unreachable, format!("cannot listen on {address}"))
-        .with_detail(describe_io_error(cause));
-    match cause.kind() {
-        io::ErrorKind::AddrInUse => error.with_help("choose another port with --listen"),
-        io::ErrorKind::PermissionDenied => {
-            error.with_help("choose a port above 1023 with --listen")
-        }
-        io::ErrorKind::AddrNotAvailable => error.with_help(format!(
-            "--listen 0.0.0.0:{}    listens on all addresses of this machine",
-            address.port()
-        )),
-        _ => error,
-    }
-}
-
-/// Makes an existing directory private. Refuses if it contains unrelated files.
-fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
-    let to_error = |error| Error::storage("set the permissions of", data_dir, &error);
-    if fs::metadata(data_dir)
-        .map_err(to_error)?
-        .permissions()
-        .mode()
-        & 0o077
-        == 0
-    {
-        return Ok(());
-    }
-
-    // Every new file system has this one.
-    let is_foreign = |name: &OsStr| name != "lost+found";
-    let mut entries = fs::read_dir(data_dir).map_err(to_error)?.flatten();
-    if !CertificateAuthority::exists_in(data_dir)
-        && entries.any(|entry| is_foreign(&entry.file_name()))
-    {
-        let display = data_dir.display();
-        let message = format!("{display} contains other files and is accessible to other users");
-        return Err(Error::new(Code::Usage, message)
-            .with_detail("a coordinator keeps secrets in its data directory")
-            .with_help("choose a new directory with --data")
-            .with_help(format!(
-                "chmod 700 {display}    if only the coordinator needs it"
-            )));
-    }
-    fs::set_permissions(data_dir, Permissions::from_mode(0o700)).map_err(to_error)
-}
-
-/// Creates the private data directory, and returns its canonical path.
-fn prepare_data_dir(arguments: &CoordinatorArguments) -> Result<PathBuf, Error> {
-    members::check_arguments(arguments)?;
-    let data_dir = &arguments.data;
-    let created = DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(data_dir);
-    created.map_err(|error| Error::storage("create", data_dir, &error))?;
-    restrict_permissions(data_dir)?;
-    ignore_if_empty(data_dir).map_err(|error| Error::storage("write to", data_dir, &error))?;
-    data_dir
-        .canonicalize()
-        .map_err(|error| Error::storage("resolve", data_dir, &error))
 }

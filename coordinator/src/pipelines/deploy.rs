@@ -20,7 +20,7 @@ use dagmar_evaluator::Evaluator;
 use dagmar_proto::convert::named_value;
 use dagmar_proto::v1;
 
-use super::{Pipelines, changes, lookup, optional_request_id, start, template};
+use super::{Pipelines, lookup, optional_request_id, start, template, version_diff};
 use crate::live_runs::explain::undefined_pool_message;
 use crate::refusals::pipeline_error;
 use crate::submit_yaml;
@@ -59,7 +59,7 @@ impl Pipelines {
         self.destinations.check_rules(&graph.settings)?;
         let changes = old
             .as_ref()
-            .map(|old| changes::between(&self.blobs, old, &new))
+            .map(|old| version_diff::between(&self.blobs, old, &new))
             .transpose()?;
         let is_changed = changes.as_ref().is_none_or(|changes| !changes.is_empty());
 
@@ -129,7 +129,7 @@ impl Pipelines {
         let new = template::load(&self.blobs, version.template, name, id)?;
         let old = self.load_replaced(name, &pipeline, &mut Vec::new())?;
         let changes = old
-            .map(|old| changes::between(&self.blobs, &old, &new))
+            .map(|old| version_diff::between(&self.blobs, &old, &new))
             .transpose()?;
         let mut activation = self.activation(name, Some(&pipeline), &new.decode_graph()?, id)?;
         activation.version = NewVersion::RolledBack(version.number);

@@ -21,7 +21,7 @@ use dagmar_proto::v1;
 use dagmar_runs::overview::DeployedPipelines;
 use prost::Message as _;
 
-use super::{Pipelines, backfills, changes, template};
+use super::{Pipelines, backfills, template, version_diff};
 use crate::refusals::pipeline_error;
 
 const PAGE_SIZE_MAX: usize = 1_000;
@@ -131,7 +131,7 @@ impl Pipelines {
         let left = load(request.left_version)?;
         let right = load(right)?;
         Ok(v1::DiffPipelineVersionsResponse {
-            changes: changes::between(&self.blobs, &left, &right)?,
+            changes: version_diff::between(&self.blobs, &left, &right)?,
             files: dagmar_runs::diff::project_files(&self.blobs, [&left, &right])?,
         })
     }

@@ -2,13 +2,13 @@
 //! [`dagmar_coordinator_core::deployment`].
 
 mod backfills;
-mod changes;
 mod deploy;
 mod describe;
 mod launch_errors;
 mod launcher;
 mod start;
 pub mod template;
+mod version_diff;
 
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@ use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_storage::{SharedStore, files, prerelease};
 use tokio::runtime::Handle;
 
-use crate::raft::driver::snapshotting;
+use crate::raft::driver::snapshot_writer;
 use crate::raft::handle::DriverHandle;
 use crate::raft::store::LocalSnapshots;
 
@@ -43,7 +43,7 @@ pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex
     files::create_dir_all(directory)?;
     let snapshots = LocalSnapshots::new(directory, ClusterId::default());
     let path = snapshots.file(&meta);
-    snapshotting::write(frozen, meta, Box::new(snapshots)).map_err(|error| {
+    snapshot_writer::write(frozen, meta, Box::new(snapshots)).map_err(|error| {
         Error::new(Code::Storage, "cannot write the backup").with_detail(error.to_string())
     })?;
     Ok((index, path))

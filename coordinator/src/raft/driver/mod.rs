@@ -2,7 +2,7 @@
 
 mod counters;
 mod instruments;
-pub mod snapshotting;
+pub mod snapshot_writer;
 mod watchers;
 
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use thiserror::Error;
 
 use self::counters::EndCounters;
 use self::instruments::Instruments;
-pub use self::snapshotting::SnapshotWriter;
+pub use self::snapshot_writer::SnapshotWriter;
 use self::watchers::Watchers;
 use crate::quarantine::Quarantine;
 use crate::raft::access_view::PublishedAccess;

@@ -5,7 +5,7 @@ mod failure;
 mod membership;
 mod network;
 mod roster;
-mod snapshot;
+mod snapshot_transfer;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ pub use network::PeerNetwork;
 pub use roster::{
     LeaderLocation, MemberReport, MemberStatus, PeerHandshake, Roster, StateComparison,
 };
-pub use snapshot::{cluster_of, receive};
+pub use snapshot_transfer::{cluster_of, receive};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -132,7 +132,7 @@ impl Peers {
             bytes,
         } = message;
         if let Some(meta) = snapshot {
-            let transfer = snapshot::SnapshotTransfer {
+            let transfer = snapshot_transfer::SnapshotTransfer {
                 network: self.network.clone(),
                 roster: self.roster.clone(),
                 log_dir: self.log_dir.clone(),

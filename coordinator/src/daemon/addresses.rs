@@ -1,0 +1,85 @@
+//! The addresses on which the daemon listens, and the address that it advertises.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+
+use dagmar_client::connection::{Address, DEFAULT_PORT};
+use dagmar_common::error::{Code, Error, describe_io_error};
+
+use super::CoordinatorArguments;
+
+/// Listens on the address, and also on loopback, where local clients look for the coordinator.
+pub(super) fn listen(address: SocketAddr) -> Result<(SocketAddr, Vec<TcpListener>), Error> {
+    let bind = |address: SocketAddr| {
+        let listener = TcpListener::bind(address);
+        let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
+        bound.map_err(|error| listen_error(address, &error))
+    };
+    let (address, first) = bind(address)?;
+    let mut listeners = vec![first];
+    if !address.ip().is_unspecified() && !address.ip().is_loopback() {
+        listeners.push(bind(SocketAddr::from((Ipv4Addr::LOCALHOST, address.port())))?.1);
+    }
+    Ok((address, listeners))
+}
+
+/// The URL at which the readers of an alert find the web UI.
+pub(super) fn ui_url(arguments: &CoordinatorArguments, address: SocketAddr) -> String {
+    if let Some(url) = &arguments.ui_url {
+        return url.as_str().to_owned();
+    }
+    // Plain HTTP is served only on loopback.
+    let external = external_address(arguments.advertise.as_ref(), address);
+    external.map_or_else(
+        || format!("http://{address}"),
+        |external| format!("https://{external}"),
+    )
+}
+
+/// The address for other machines; `None` if only this machine is served.
+pub(super) fn external_address(
+    advertised: Option<&Address>,
+    address: SocketAddr,
+) -> Option<String> {
+    if let Some(advertised) = advertised {
+        return Some(advertised.to_string());
+    }
+    if !address.ip().is_unspecified() {
+        return Some(address)
+            .filter(|bound| !bound.ip().is_loopback())
+            .map(|bound| bound.to_string());
+    }
+
+    // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
+    let route = || {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        socket.connect((Ipv4Addr::new(198, 51, 100, 1), DEFAULT_PORT))?;
+        socket.local_addr()
+    };
+
+    let host = route()
+        .map(|address| address.ip().to_string())
+        .unwrap_or_else(|_| {
+            rustix::system::uname()
+                .nodename()
+                .to_string_lossy()
+                .into_owned()
+        });
+    Some(format!("{host}:{}", address.port()))
+}
+
+pub(super) fn listen_error(address: SocketAddr, cause: &io::Error) -> Error {
+    let error = Error::new(Code::Unreachable, format!("cannot listen on {address}"))
+        .with_detail(describe_io_error(cause));
+    match cause.kind() {
+        io::ErrorKind::AddrInUse => error.with_help("choose another port with --listen"),
+        io::ErrorKind::PermissionDenied => {
+            error.with_help("choose a port above 1023 with --listen")
+        }
+        io::ErrorKind::AddrNotAvailable => error.with_help(format!(
+            "--listen 0.0.0.0:{}    listens on all addresses of this machine",
+            address.port()
+        )),
+        _ => error,
+    }
+}

@@ -1,0 +1,59 @@
+//! Creates the data directory, and closes it to other users.
+
+use std::ffi::OsStr;
+use std::fs::{self, DirBuilder, Permissions};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_storage::ignore_if_empty;
+
+use super::{CoordinatorArguments, cluster_member};
+use crate::auth::authority::CertificateAuthority;
+
+/// Creates the private data directory, and returns its canonical path.
+pub(super) fn prepare_data_dir(arguments: &CoordinatorArguments) -> Result<PathBuf, Error> {
+    cluster_member::check_arguments(arguments)?;
+    let data_dir = &arguments.data;
+    let created = DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(data_dir);
+    created.map_err(|error| Error::storage("create", data_dir, &error))?;
+    restrict_permissions(data_dir)?;
+    ignore_if_empty(data_dir).map_err(|error| Error::storage("write to", data_dir, &error))?;
+    data_dir
+        .canonicalize()
+        .map_err(|error| Error::storage("resolve", data_dir, &error))
+}
+
+/// Makes an existing directory private. Refuses if it contains unrelated files.
+fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
+    let to_error = |error| Error::storage("set the permissions of", data_dir, &error);
+    if fs::metadata(data_dir)
+        .map_err(to_error)?
+        .permissions()
+        .mode()
+        & 0o077
+        == 0
+    {
+        return Ok(());
+    }
+
+    // Every new file system has this one.
+    let is_foreign = |name: &OsStr| name != "lost+found";
+    let mut entries = fs::read_dir(data_dir).map_err(to_error)?.flatten();
+    if !CertificateAuthority::exists_in(data_dir)
+        && entries.any(|entry| is_foreign(&entry.file_name()))
+    {
+        let display = data_dir.display();
+        let message = format!("{display} contains other files and is accessible to other users");
+        return Err(Error::new(Code::Usage, message)
+            .with_detail("a coordinator keeps secrets in its data directory")
+            .with_help("choose a new directory with --data")
+            .with_help(format!(
+                "chmod 700 {display}    if only the coordinator needs it"
+            )));
+    }
+    fs::set_permissions(data_dir, Permissions::from_mode(0o700)).map_err(to_error)
+}
