@@ -66,7 +66,8 @@ struct Attempt {
 impl Attempt {
     fn check(&self, view: &AccessView) -> Result<Caller, Error> {
         let caller = identify(view, &self.credential, &self.namespace, clock::wall())?;
-        rules::check(self.rule, &caller, &self.namespace, view).map(|()| caller)
+        rules::check(self.rule, &caller, &self.namespace, view)?;
+        Ok(caller)
     }
 }
 
@@ -277,8 +278,8 @@ impl Authorizer {
             let holder = claims
                 .member
                 .clone()
-                .filter(|member| member.cluster == authority.cluster());
-            let holder = holder.ok_or_else(|| foreign_certificate_error(authority.cluster()))?;
+                .filter(|member| member.cluster == authority.cluster())
+                .ok_or_else(|| foreign_certificate_error(authority.cluster()))?;
             let is_peer = holder.role == Role::Peer && claims.not_after >= clock::wall();
             if is_peer && let Some(forwarded) = forwarded_credential(request.headers()) {
                 return Ok(forwarded);
@@ -393,16 +394,12 @@ fn client_address(request: &Request) -> Option<ClientAddress> {
 
 /// A link cannot set a header, so a download can also name its namespace in the query.
 fn requested_namespace(request: &Request) -> Result<Namespace, Error> {
-    let query = if web::is_download(request.uri().path()) {
-        request.uri().query()
-    } else {
-        None
-    };
-    let parameter = query.and_then(|query| {
-        query
+    let parameter = match request.uri().query() {
+        Some(query) if web::is_download(request.uri().path()) => query
             .split('&')
-            .find_map(|pair| pair.strip_prefix("namespace="))
-    });
+            .find_map(|pair| pair.strip_prefix("namespace=")),
+        _ => None,
+    };
     let header = request
         .headers()
         .get(NAMESPACE_HEADER)

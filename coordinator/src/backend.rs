@@ -69,7 +69,7 @@ impl ClusterBackend {
     /// Checks a run's tag and destinations, and blocks blob deletion until the run is in the state. Every
     /// way of starting a run goes through here.
     fn admit(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
-        // A list of runs repeats the tag of each.
+        // Tags are limited because a list of runs includes the tag of every run.
         if submission.tag.len() > RUN_CONTEXT_NAME_BYTES_MAX {
             let message =
                 format!("the tag is longer than the limit of {RUN_CONTEXT_NAME_BYTES_MAX} bytes");
@@ -190,8 +190,9 @@ impl RunBackend for ClusterBackend {
 
     fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {
         Ok(self.live.scoped().read(move |state| {
-            let read = |run: RunId| state.find_run(&run).map(|view| (run, view.deadline()));
-            runs.into_iter().filter_map(read).collect()
+            runs.into_iter()
+                .filter_map(|run| state.find_run(&run).map(|view| (run, view.deadline())))
+                .collect()
         })?)
     }
 

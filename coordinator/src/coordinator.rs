@@ -49,8 +49,8 @@ impl InitialLog {
 
 pub struct CoordinatorConfig {
     pub initial_log: InitialLog,
-    /// The other coordinators, with the directory of the log; None if this one is alone.
-    pub peers: Option<(Arc<Roster>, Arc<PeerNetwork>, PathBuf)>,
+    /// The other coordinators; None if this one is alone.
+    pub peers: Option<PeerConfig>,
     /// The election timeout; `None` means the default.
     pub election_timeout: Option<Span>,
     /// The worker in this process, if any.
@@ -62,6 +62,13 @@ pub struct CoordinatorConfig {
     pub tasks: Box<dyn TaskQueue>,
     /// Delivers alerts.
     pub run_sinks: RunSinks,
+}
+
+/// What the driver needs to replicate its log.
+pub struct PeerConfig {
+    pub roster: Arc<Roster>,
+    pub network: Arc<PeerNetwork>,
+    pub log_dir: PathBuf,
 }
 
 /// Set when the driver has ended, to the failure if there was one.
@@ -190,9 +197,15 @@ fn drive<L: WorkerTransport>(
 
     let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
     let alerts = Box::new(AlertDispatcher::new(handle.clone(), config.run_sinks));
-    let peers = config.peers.map(|(roster, network, log)| {
-        roster.set_cluster(owner.cluster);
-        Peers::new(roster, network, handle.clone(), log, owner.cluster)
+    let peers = config.peers.map(|peers| {
+        peers.roster.set_cluster(owner.cluster);
+        Peers::new(
+            peers.roster,
+            peers.network,
+            handle.clone(),
+            peers.log_dir,
+            owner.cluster,
+        )
     });
     let quarantine = handle.quarantine().clone();
     let access = handle.access().clone();

@@ -41,4 +41,4 @@ pub mod web;
 pub mod worker_logs;
 
 pub use backend::ClusterBackend;
-pub use coordinator::{Coordinator, CoordinatorConfig, InitialLog};
+pub use coordinator::{Coordinator, CoordinatorConfig, InitialLog, PeerConfig};

@@ -164,10 +164,15 @@ impl LiveRuns {
     /// Proposes commands that share an entry of the log.
     pub(crate) fn propose_batch(&self, commands: &[Command]) -> Result<(), Error> {
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
-            let replies = self.handle.propose_all(commands.to_vec());
-            let replies = replies.map_err(|stopped| self.stopped_error(stopped))?;
+            let replies = self
+                .handle
+                .propose_all(commands.to_vec())
+                .map_err(|stopped| self.stopped_error(stopped))?;
             if !replies.contains(&Reply::Dropped) {
-                return replies.into_iter().try_for_each(check_reply);
+                for reply in replies {
+                    check_reply(reply)?;
+                }
+                return Ok(());
             }
         }
         Err(leader_changed_error())
@@ -187,43 +192,51 @@ impl LiveRuns {
         bytes: &[u8],
     ) -> Result<Option<Payload>, Error> {
         match stage(&self.scoped(), part, bytes).map_err(|stopped| self.stopped_error(stopped))? {
-            Ok(payload) => Ok(Some(payload)),
-            Err(Refusal::NotStaged) => Ok(None),
-            Err(refusal) => Err(refusal_error(refusal)),
+            StageOutcome::Ready(payload) => Ok(Some(payload)),
+            StageOutcome::ChunkLost => Ok(None),
+            StageOutcome::Refused(refusal) => Err(refusal_error(refusal)),
         }
     }
 }
 
-/// Stages bytes that are too many for one command. `NotStaged`: a chunk was lost, and everything
-/// must be staged again.
+pub(crate) enum StageOutcome {
+    Ready(Payload),
+    /// A chunk was lost, and everything must be staged again.
+    ChunkLost,
+    Refused(Refusal),
+}
+
+/// Turns bytes into a payload, and stages them in chunks if they are too many for one command.
 pub(crate) fn stage(
     handle: &NamespaceHandle,
     part: StagedPart,
     bytes: &[u8],
-) -> Result<Result<Payload, Refusal>, DriverStopped> {
+) -> Result<StageOutcome, DriverStopped> {
     if bytes.len() <= SUBMIT_INLINE_BYTES_MAX / 2 {
-        return Ok(Ok(Payload::Inline(bytes.to_vec())));
+        return Ok(StageOutcome::Ready(Payload::Inline(bytes.to_vec())));
     }
     let digest = Digest::of(bytes);
     let total = bytes.len() as u64;
     let chunks = bytes.chunks(STAGE_CHUNK_BYTES).zip(0_u64..);
-    let stage = |(chunk, index): (&[u8], u64)| Command::Stage {
+    let commands = chunks.map(|(chunk, index)| Command::Stage {
         namespace: handle.namespace().clone(),
         part,
         digest,
         offset: index * STAGE_CHUNK_BYTES as u64,
         total,
         bytes: chunk.to_vec(),
-    };
+    });
 
-    for reply in handle.cluster().propose_all(chunks.map(stage).collect())? {
+    for reply in handle.cluster().propose_all(commands.collect())? {
         match reply {
-            Reply::Dropped => return Ok(Err(Refusal::NotStaged)),
-            Reply::Refused(refusal) => return Ok(Err(refusal)),
+            Reply::Dropped | Reply::Refused(Refusal::NotStaged) => {
+                return Ok(StageOutcome::ChunkLost);
+            }
+            Reply::Refused(refusal) => return Ok(StageOutcome::Refused(refusal)),
             Reply::Done | Reply::RetryLater | Reply::Submitted { .. } | Reply::Created(_) => {}
         }
     }
-    Ok(Ok(Payload::Staged(digest)))
+    Ok(StageOutcome::Ready(Payload::Staged(digest)))
 }
 
 /// The run in a state that was copied for it.

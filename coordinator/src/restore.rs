@@ -132,7 +132,8 @@ fn create_log(
 
     let mut commands = drain_commands(&state, drained);
 
-    // Workers cannot tell: they forget a trial once the old cluster has recorded its outcome.
+    // Pause the runs whose non-idempotent steps may have run since the backup. Workers cannot tell
+    // whether they did: a worker forgets a trial once the old cluster has recorded its outcome.
     let paused = state.pending_non_idempotent_steps();
     for (namespace, run, _) in &paused {
         let request = RequestId(random_u128().map_err(|error| restore_error(&error))?);
@@ -262,11 +263,10 @@ impl FinishedRuns {
             .get(state.name())
             .copied()
             .or(Some(state.history_position()));
-        for segment in store
-            .list()?
-            .iter()
-            .filter(|segment| position_of(segment) >= since)
-        {
+        for segment in &store.list()? {
+            if position_of(segment) < since {
+                continue;
+            }
             let entries = match store.contents(segment) {
                 Err(error) if error.code == Code::Damaged => {
                     tracing::warn!("some finished runs may run again: {error}");
@@ -274,10 +274,10 @@ impl FinishedRuns {
                 }
                 entries => entries?,
             };
-            for entry in entries
-                .into_iter()
-                .filter(|entry| state.find_run(&entry.run).is_some())
-            {
+            for entry in entries {
+                if state.find_run(&entry.run).is_none() {
+                    continue;
+                }
                 let status = match entry.kind {
                     EntryKind::Archive { run, .. } => run.summary.status,
                     // The status of a removed run is no longer known.

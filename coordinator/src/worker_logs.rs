@@ -173,8 +173,11 @@ impl WorkerLogs {
                 let metadata = fs::metadata(&path).map_err(to_error)?;
                 if metadata.modified().map_err(to_error)? < time {
                     let removed = directory.join(REMOVED_FILE);
-                    let file = File::options().create(true).append(true).open(removed);
-                    let mut file = file.map_err(to_error)?;
+                    let mut file = File::options()
+                        .create(true)
+                        .append(true)
+                        .open(removed)
+                        .map_err(to_error)?;
                     writeln!(file, "{number} {}", metadata.len()).map_err(to_error)?;
                     fs::remove_file(&path).map_err(to_error)?;
                 }
@@ -220,9 +223,9 @@ impl WorkerLogs {
     ) -> Result<Option<(u64, Tombstone)>, Error> {
         let directory = self.directory(worker.short());
         let path = directory.join(APPLIED_REMOVAL_FILE);
-        let recorded = files::read_if_exists(&path)?
-            .and_then(|bytes| String::from_utf8(bytes).ok()?.parse().ok());
-        let recorded: u64 = recorded.unwrap_or(0);
+        let recorded: u64 = files::read_if_exists(&path)?
+            .and_then(|bytes| String::from_utf8(bytes).ok()?.parse().ok())
+            .unwrap_or(0);
         if applied > recorded {
             files::create_dir_all(&directory)?;
             files::replace(&path, applied.to_string().as_bytes())?;
@@ -255,7 +258,11 @@ impl LogReader for WorkerLogs {
         consume: &mut dyn FnMut(LogText<&[u8]>) -> bool,
     ) -> Result<(), Error> {
         let mut wants_more = true;
-        let visit = &mut |text: LogText<&[u8]>| wants_more = wants_more && consume(text);
+        let visit = &mut |text: LogText<&[u8]>| {
+            if wants_more {
+                wants_more = consume(text);
+            }
+        };
         if location.length == 0 && !location.is_truncated() {
             return Ok(());
         }
@@ -341,16 +348,18 @@ impl WorkerLogs {
         let directory = self.directory(location.worker);
         match log_segments::read(&directory, location.fence, &location, visit) {
             Err(LogSegmentError::Missing(_)) => Ok(false),
-            read => read
-                .map(|()| true)
-                .map_err(|error| read_error(&directory, &error)),
+            Err(error) => Err(read_error(&directory, &error)),
+            Ok(()) => Ok(true),
         }
     }
 
     fn find(&self, location: &LogRange) -> Option<LogRange> {
         let indexed = self.lock().find(location);
-        let is_stored = || log_segments::contains(&self.directory(location.worker), location);
-        indexed.or_else(|| (!location.is_truncated() && is_stored()).then_some(*location))
+        if indexed.is_some() || location.is_truncated() {
+            return indexed;
+        }
+        let is_stored = log_segments::contains(&self.directory(location.worker), location);
+        is_stored.then_some(*location)
     }
 
     /// Whether an attempt's output is here. Waits briefly, since the outcome may arrive first.
@@ -362,7 +371,8 @@ impl WorkerLogs {
         let waited = self
             .appended
             .wait_timeout_while(self.lock(), ARRIVAL_TIMEOUT, is_missing);
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        let (_inner, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
+        !timeout.timed_out()
     }
 }
 
@@ -371,8 +381,8 @@ impl LogIndexState {
         if let Some(length) = self.lengths.get(&(worker, number)) {
             return Ok(*length);
         }
-        let chunks = log_segments::chunks_in(directory, number);
-        let chunks = chunks.map_err(|error| read_error(directory, &error))?;
+        let chunks = log_segments::chunks_in(directory, number)
+            .map_err(|error| read_error(directory, &error))?;
         let length = chunks.last().map_or(0, |(_, range)| range.end);
         self.add(worker, number, chunks);
         self.lengths.insert((worker, number), length);
@@ -386,11 +396,13 @@ impl LogIndexState {
         chunks: impl IntoIterator<Item = (Fence, Range<u64>)>,
     ) {
         for (fence, range) in chunks {
-            let attempt = self.attempts.entry((fence, worker.short()));
-            let attempt = attempt.or_insert_with(|| AttemptChunks {
-                segment,
-                ranges: Vec::new(),
-            });
+            let attempt = self
+                .attempts
+                .entry((fence, worker.short()))
+                .or_insert_with(|| AttemptChunks {
+                    segment,
+                    ranges: Vec::new(),
+                });
             attempt.ranges.push(range);
         }
         while self.attempts.len() > ATTEMPTS_MAX {

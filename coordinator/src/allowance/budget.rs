@@ -1,4 +1,4 @@
-//! An amount of memory that callers share, and of which none can take all.
+//! A shared memory budget, with limits that keep any one caller or group from taking all of it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,15 +7,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use dagmar_common::member::MemberId;
 use dagmar_common::namespace::Namespace;
 
-/// A group holds at most this many times what it leaves free. However many groups take all that they
-/// can, one that holds little still finds room.
+/// A group holds at most this many times what it leaves free. So even if many groups take all
+/// they can, a group that holds little still finds room.
 const HELD_PER_FREE_MAX: usize = 4;
 
 /// Callers that count together, because one person can create any number of them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Group {
     Namespace(Namespace),
-    /// For leases and logs. None for the workers with the local token or with a certificate of an external authority.
+    /// The lease and log streams of a fleet. None for workers that use the local token or a
+    /// certificate of an external authority.
     Fleet(Option<MemberId>),
     Anonymous,
 }
@@ -23,8 +24,8 @@ pub enum Group {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Holder {
     Member(String),
-    /// A worker, or without a name the local token. Both act for namespaces that do not know each
-    /// other, so they count in each group anew.
+    /// A named worker, or the local token (None). Both act for unrelated namespaces, so they have a
+    /// separate limit in each group.
     Machine(Option<String>, Group),
     Address(Option<IpAddr>),
 }

@@ -61,7 +61,7 @@ impl Allowance {
         self.0.is_permanent
     }
 
-    /// That of the call on whose behalf this task or thread works.
+    /// The allowance of the call on whose behalf this task or thread works.
     pub fn current() -> Option<Allowance> {
         CURRENT.try_with(Option::clone).ok().flatten()
     }
@@ -127,7 +127,7 @@ impl Allowance {
         Ok(())
     }
 
-    /// For a call that has dropped all that it held.
+    /// Releases the work reservation. The call must have dropped the data that it covered.
     pub fn release(&self) {
         self.0.work.shrink_to(0);
     }
@@ -156,7 +156,8 @@ pub(crate) fn before_loading(bytes: u64) -> Result<(), Error> {
     allowance.hold_blocking(stored_footprint(bytes))
 }
 
-/// For data whose size is known only once it is in memory, and which therefore must not wait.
+/// Counts data whose size is known only after loading. Fails instead of waiting for room, because
+/// the data is already in memory.
 pub(crate) fn after_loading(bytes: u64) -> Result<(), Error> {
     let Some(allowance) = Allowance::current() else {
         return Ok(());
@@ -164,8 +165,8 @@ pub(crate) fn after_loading(bytes: u64) -> Result<(), Error> {
     allowance.try_hold(stored_footprint(bytes))
 }
 
-/// For a trace that has grown to `bytes` in memory. No worker records one that it cannot hold, so
-/// the workers' limit applies, also to work outside a call.
+/// Counts a trace that has grown to `bytes` in memory. A worker never records a trace above its own
+/// limit, so that limit applies here too, even outside a call.
 pub(crate) fn while_decoding(bytes: usize) -> Result<(), Error> {
     if bytes > LOADED_BYTES_MAX {
         let limit = format_bytes(LOADED_BYTES_MAX as u64);
@@ -183,8 +184,9 @@ pub(crate) fn after_compiling(submission: &v1::SubmitRunRequest) -> Result<(), E
     let Some(allowance) = Allowance::current() else {
         return Ok(());
     };
-    let footprint = RequestType::submission().footprint(&submission.encode_to_vec());
-    let footprint = footprint.map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
+    let footprint = RequestType::submission()
+        .footprint(&submission.encode_to_vec())
+        .map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
     allowance.check_footprint(footprint)?;
     allowance.try_hold(footprint)
 }

@@ -61,10 +61,11 @@ impl AuditArchiver {
             if next_sweep <= Instant::now() {
                 open = None;
                 next_sweep = Instant::now() + sweep_interval;
-                result = result.and(self.expire());
+                let expired = self.expire();
+                result = result.and(expired);
             }
 
-            if let (Err(error), true) = (&result, was_healthy) {
+            if was_healthy && let Err(error) = &result {
                 tracing::warn!("cannot update the audit log in the store; will retry: {error}");
             }
             was_healthy = result.is_ok();
@@ -79,11 +80,10 @@ impl AuditArchiver {
             )
         })?;
         for chunk in backlog.chunks(SEGMENT_RECORDS) {
-            let (replaced, earlier) = open
-                .take()
-                .map(|segment| (segment.name, segment.records))
-                .unzip();
-            let mut records = earlier.unwrap_or_default();
+            let (replaced, mut records) = match open.take() {
+                Some(segment) => (Some(segment.name), segment.records),
+                None => (None, Vec::new()),
+            };
             records.extend(chunk.iter().map(|record| AuditRecord::clone(record)));
             let name = self.runtime.block_on(self.segments.put(&records))?;
             position += chunk.len() as u64;
@@ -102,7 +102,7 @@ impl AuditArchiver {
     }
 
     fn expire(&self) -> Result<(), Error> {
-        // A single clock that is ahead would expire everything.
+        // Use the majority's time: a single clock that is ahead would expire everything.
         let now = self
             .roster
             .as_deref()

@@ -123,7 +123,8 @@ async fn serve_audited(
     response
 }
 
-/// None if they cannot be read. The call must then not take effect.
+/// Copies the audited fields of the request into `record`, and returns the request for its handler.
+/// None if the fields cannot be read; the call must then not take effect.
 async fn read_details(request: Request, record: &mut AuditRecord) -> Option<Request> {
     let Some(audited) = AuditedRequest::of_method(request.uri().path()) else {
         return Some(request);
@@ -135,7 +136,7 @@ async fn read_details(request: Request, record: &mut AuditRecord) -> Option<Requ
     Some(Request::from_parts(head, body.into()))
 }
 
-/// A call that fails before its first message has its status in the headers.
+/// The error of a call that failed before its first message, and so has its status in the headers.
 fn error_of(response: &Response) -> Option<Error> {
     let status = Status::from_header_map(response.headers())?;
     (status.code() != tonic::Code::Ok).then(|| from_status(&status))

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::refusal_limiter::RefusalLimiter;
 use super::segments;
 use crate::raft::handle::DriverHandle;
-use crate::raft::peers::{LeaderLocation, PeerNetwork, Roster};
+use crate::raft::peers::{LeaderLocation, PeerAccess};
 
 const DENIED_CALLS: &str = "dagmar_denied_requests_total";
 
@@ -35,8 +35,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The sender is dropped once the record is committed.
 type Queued = (AuditRecord, oneshot::Sender<()>);
-/// None for a coordinator without peers.
-type Peers = Option<(Arc<Roster>, Arc<PeerNetwork>)>;
 
 #[derive(Clone)]
 pub struct Outbox {
@@ -45,7 +43,8 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    pub fn start(driver: DriverHandle, peers: Peers, runtime: &Handle) -> Outbox {
+    /// `peers` is None for a coordinator without peers.
+    pub fn start(driver: DriverHandle, peers: Option<PeerAccess>, runtime: &Handle) -> Outbox {
         describe_counter!(
             DENIED_CALLS,
             "Number of requests without valid credentials or a role"
@@ -123,11 +122,15 @@ fn log_if_denied(record: &AuditRecord) {
     }
 }
 
-async fn deliver_all(mut queued: mpsc::Receiver<Queued>, driver: DriverHandle, peers: Peers) {
+async fn deliver_all(
+    mut queued: mpsc::Receiver<Queued>,
+    driver: DriverHandle,
+    peers: Option<PeerAccess>,
+) {
     let mut batch = Vec::new();
     while queued.recv_many(&mut batch, BATCH_RECORDS_MAX).await > 0 {
         let (records, _pending): (Vec<_>, Vec<_>) = batch.drain(..).unzip();
-        while let Err(error) = deliver(&records, &driver, &peers).await {
+        while let Err(error) = deliver(&records, &driver, peers.as_ref()).await {
             tracing::debug!("cannot commit audit records; will retry: {error}");
             sleep(RETRY_INTERVAL).await;
         }
@@ -137,13 +140,10 @@ async fn deliver_all(mut queued: mpsc::Receiver<Queued>, driver: DriverHandle, p
 async fn deliver(
     records: &[AuditRecord],
     driver: &DriverHandle,
-    peers: &Peers,
+    peers: Option<&PeerAccess>,
 ) -> Result<(), Error> {
     let no_leader = || Error::new(Code::Unreachable, "the leader is unreachable");
-    match peers
-        .as_ref()
-        .map(|(roster, network)| (roster.leader(), network))
-    {
+    match peers.map(|peers| (peers.roster.leader(), &peers.network)) {
         None | Some((LeaderLocation::Local, _)) => {
             block_in_place(|| driver.propose_durably(&Command::Audit(records.to_vec())))
         }

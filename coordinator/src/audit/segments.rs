@@ -108,10 +108,12 @@ impl AuditSegments {
             first,
             hash: Digest::of(&bytes),
         };
-        self.put_verified(name, bytes).await.map(|()| name)
+        self.put_verified(name, bytes).await?;
+        Ok(name)
     }
 
-    /// The only other copy is deleted next, and some stores expose partial objects.
+    /// Writes a segment and reads it back, because the only other copy is deleted next, and
+    /// some stores expose partial objects.
     async fn put_verified(&self, name: AuditSegmentName, bytes: Vec<u8>) -> Result<(), Error> {
         self.0.put_bytes(&name.to_string(), bytes.clone()).await?;
         if self.0.get_bytes(&name.to_string()).await? == bytes {
@@ -129,13 +131,10 @@ impl AuditSegments {
 
     /// Removes the segments whose records are all older than `horizon`.
     pub async fn expire(&self, horizon: WallTime) -> Result<(), Error> {
-        for name in self
-            .list_since(WallTime(0))
-            .await?
-            .into_iter()
-            .filter(|segment| segment.last < horizon)
-        {
-            self.remove(name).await?;
+        for name in self.list_since(WallTime(0)).await? {
+            if name.last < horizon {
+                self.remove(name).await?;
+            }
         }
         Ok(())
     }
@@ -150,8 +149,8 @@ impl AuditSegments {
         Ok(())
     }
 
-    /// Searches the store and `backlog`. Records move from the latter to the former, so the caller
-    /// misses none by reading the backlog first.
+    /// Searches the store and `backlog`. Records move from the backlog to the store, so the caller
+    /// must read the backlog first to miss none.
     pub async fn search(
         &self,
         backlog: &[Arc<AuditRecord>],
@@ -165,13 +164,8 @@ impl AuditSegments {
             let mut names = self.list_since(query.range.start.time).await?;
             names.retain(|name| name.first <= query.range.end.time);
             while let Some(name) = names.pop_if(|name| !query.is_complete(&page, name.last)) {
-                match self
-                    .0
-                    .get_bytes_if_exists(&name.to_string())
-                    .await?
-                    .as_deref()
-                    .map(decode)
-                {
+                let bytes = self.0.get_bytes_if_exists(&name.to_string()).await?;
+                match bytes.as_deref().map(decode) {
                     Some(Ok(records)) => {
                         for record in &records {
                             query.offer(record, &mut page);

@@ -85,7 +85,8 @@ impl Identity {
 }
 
 impl Caller {
-    /// The socket of a local run has no auth middleware: only its user can open it.
+    /// The caller of a request. Defaults to `Local` for the socket of a local run, which has no
+    /// auth middleware because only its user can open it.
     pub fn of(extensions: &Extensions) -> Caller {
         extensions.get::<Caller>().cloned().unwrap_or(Caller::Local)
     }

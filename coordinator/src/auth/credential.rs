@@ -1,4 +1,4 @@
-//! What a caller has proved, before the replicated state says what that is worth.
+//! The credential that a caller has presented, before it is checked against the table of members.
 
 use std::fmt;
 
@@ -24,7 +24,7 @@ pub enum Credential {
 }
 
 impl Credential {
-    /// Text that is not a credential proves nothing.
+    /// Parses the text form. Malformed text gives `Credential::None`.
     pub fn parse(text: &str) -> Credential {
         let time = |text: &str| text.parse().ok().map(WallTime);
         let parsed = match text.split(' ').collect::<Vec<_>>()[..] {
@@ -39,8 +39,8 @@ impl Credential {
         parsed.unwrap_or(Credential::None)
     }
 
-    /// Whether its validity depends on the replicated state. That of coordinators must not: they
-    /// need each other to get that state.
+    /// Whether its validity depends on the replicated state. A coordinator's certificate must not,
+    /// because coordinators have to call each other to get that state.
     pub fn is_revocable(&self) -> bool {
         match self {
             Credential::None | Credential::LocalToken | Credential::LocalUrl => false,

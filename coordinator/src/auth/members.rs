@@ -42,6 +42,12 @@ pub struct IssuedToken {
     pub member: String,
 }
 
+pub struct JoinedMember {
+    pub name: String,
+    /// In PEM.
+    pub certificate: String,
+}
+
 impl Members {
     pub fn start(
         authority: Arc<CertificateAuthority>,
@@ -141,9 +147,10 @@ impl Members {
         lifetime: Span,
     ) -> Result<IssuedToken, Error> {
         check_new_name(name)?;
-        let role = grants.highest_role().filter(|role| !role.is_for_machines());
-        let role =
-            role.ok_or_else(|| Error::new(Code::Forbidden, format!("{name} has no role")))?;
+        let role = grants
+            .highest_role()
+            .filter(|role| !role.is_for_machines())
+            .ok_or_else(|| Error::new(Code::Forbidden, format!("{name} has no role")))?;
         let new_id = MemberId(random_id()?);
         let token = new_token(lifetime)?;
         AuditScope::identify(name);
@@ -169,24 +176,18 @@ impl Members {
 
     fn issued(&self, token: NewToken, text: String) -> Result<IssuedToken, Error> {
         let NewToken { id, expires_at } = token;
-        let member = self
-            .view()
-            .members
-            .valid_token(id)
-            .map_err(member_error)?
-            .1
-            .name
-            .clone();
+        let view = self.view();
+        let (_, member) = view.members.valid_token(id).map_err(member_error)?;
         Ok(IssuedToken {
             id,
             text,
             expires_at,
-            member,
+            member: member.name.clone(),
         })
     }
 
-    /// Exchanges a join token for a certificate in PEM. Also returns the member's name.
-    pub fn join(&self, token: &str, signing_request: &[u8]) -> Result<(String, String), Error> {
+    /// Exchanges a join token for a certificate.
+    pub fn join(&self, token: &str, signing_request: &[u8]) -> Result<JoinedMember, Error> {
         let token = self
             .authority
             .tokens
@@ -217,14 +218,16 @@ impl Members {
             name,
             id: Some(member.id),
         };
-        Ok((
-            self.authority
+        Ok(JoinedMember {
+            certificate: self
+                .authority
                 .sign(signing_request, &holder, clock::wall())?,
-            member.name.clone(),
-        ))
+            name: member.name.clone(),
+        })
     }
 
-    /// Refuses other credentials than a member's certificate, which the new one would outlive.
+    /// Issues a new certificate to a caller who presents one of this cluster. Any other credential
+    /// is refused, because the new certificate would outlive it.
     pub fn renew(&self, caller: &Caller, signing_request: &[u8]) -> Result<String, Error> {
         let Credential::Certificate {
             holder: holder @ MemberName { id: Some(id), .. },
@@ -238,8 +241,8 @@ impl Members {
         let certificate = self
             .authority
             .sign(signing_request, holder, clock::wall())?;
-        self.change(MemberChange::Renew { member: *id })
-            .map(|()| certificate)
+        self.change(MemberChange::Renew { member: *id })?;
+        Ok(certificate)
     }
 
     /// Gives the holder of an external CA's certificate a row, which reserves its name and lets

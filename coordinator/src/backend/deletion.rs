@@ -113,7 +113,8 @@ impl Retention for ClusterBackend {
 
     fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error> {
         let unused = self.blobs.unused_since(time, blobs.iter().copied());
-        self.blobs.remove(&unused).map(|()| unused)
+        self.blobs.remove(&unused)?;
+        Ok(unused)
     }
 
     fn block_submissions(
@@ -136,9 +137,10 @@ impl Retention for ClusterBackend {
         }
         self.add_current_checkpoints(runs, footprint)?;
         self.withdraw_alerts(runs)?;
-        self.backups
-            .as_ref()
-            .map_or(Ok(()), |backups| backups.replace_all())
+        if let Some(backups) = &self.backups {
+            backups.replace_all()?;
+        }
+        Ok(())
     }
 
     fn finish_removal(
@@ -147,23 +149,18 @@ impl Retention for ClusterBackend {
         footprint: RunFootprint,
         deleted: &[Digest],
     ) -> Result<(), Error> {
-        let since = clock::minus_max_skew(footprint.period.unwrap_or_default().0);
-        let attempts = footprint.attempts;
-        let blobs = deleted.iter().copied().collect();
+        let (earliest, _) = footprint.period.unwrap_or_default();
+        let tombstone = Tombstone {
+            namespace: self.live.namespace.clone(),
+            attempts: footprint.attempts,
+            blobs: deleted.iter().copied().collect(),
+            since: clock::minus_max_skew(earliest),
+        };
+
         self.blobs.remove_shared_checkpoints(runs)?;
 
         // From here on, the leader and the other coordinators finish the removal if this one dies.
-        self.history.remove(
-            runs,
-            Tombstone {
-                namespace: self.live.namespace.clone(),
-                attempts,
-                blobs,
-                since,
-            }
-            .encode()
-            .as_bytes(),
-        )?;
+        self.history.remove(runs, tombstone.encode().as_bytes())?;
         self.apply_removals()?;
         self.history.erase(runs)
     }
@@ -205,7 +202,7 @@ impl ClusterBackend {
                 }
             }
 
-            // Once for all, since a new index has every past removal.
+            // Once per batch, not per removal: a rebuilt index lists every past removal as pending.
             if has_purged {
                 self.blobs.prune_cache()?;
                 self.live.handle.compact_log()?;
@@ -246,7 +243,8 @@ impl ClusterBackend {
             self.history.remove(&runs, &[])?;
             count += runs.len();
         }
-        self.apply_removals().map(|()| count)
+        self.apply_removals()?;
+        Ok(count)
     }
 
     /// The time, at most `horizon`, before which the history has all output of this namespace.
@@ -302,8 +300,8 @@ impl ClusterBackend {
         Ok(())
     }
 
-    /// An undelivered alert quotes the output of its run. The operator's stay, or removing a run
-    /// would hide it.
+    /// Drops the undelivered alerts of these runs, because alerts quote output. Alerts for the
+    /// operator stay, or a user could hide a run from the operator by removing it.
     fn withdraw_alerts(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         let mut pending = self.live.read(|state| state.alerts().pending_after(0))?;
         pending.retain(|alert| {

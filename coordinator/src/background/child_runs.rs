@@ -29,7 +29,11 @@ pub trait ChildStarter: Send + Sync {
 }
 
 /// A step, by its run and its row.
-type Step = (RunNo, u32);
+#[derive(Clone, Copy)]
+struct Step {
+    run: RunNo,
+    node: u32,
+}
 
 /// The queue of steps that need a child. Its thread starts with the first of them.
 pub struct ChildRuns {
@@ -67,7 +71,10 @@ impl ChildRuns {
         };
 
         // The thread ends only with the driver.
-        let _ = queue.send((request.run, request.node));
+        let _ = queue.send(Step {
+            run: request.run,
+            node: request.node,
+        });
         Ok(())
     }
 }
@@ -95,7 +102,7 @@ impl ChildLauncher {
     }
 
     /// Starts the child or fails the step. False if that has to be tried again.
-    fn try_start(&self, (run, node): Step) -> Result<bool, DriverStopped> {
+    fn try_start(&self, Step { run, node }: Step) -> Result<bool, DriverStopped> {
         // The step may have been stopped, paused or served by another leader meanwhile.
         let request = self
             .driver

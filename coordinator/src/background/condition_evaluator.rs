@@ -17,7 +17,6 @@ use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::truncate_reason;
 use dagmar_common::limits::MAP_FRAMES_OPEN_MIN;
 use dagmar_coordinator_core::command::{Command, NodeDecision, Payload, StagedPart};
-use dagmar_coordinator_core::effect::Refusal;
 use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
 use dagmar_evaluator::Evaluator;
 use dagmar_evaluator::jobs::{
@@ -25,7 +24,7 @@ use dagmar_evaluator::jobs::{
 };
 use dagmar_storage::BlobSource;
 
-use crate::live_runs::stage;
+use crate::live_runs::{StageOutcome, stage};
 use crate::raft::handle::{DriverStopped, NamespaceHandle};
 use crate::refusals::refusal_error;
 
@@ -109,12 +108,10 @@ impl Backlog {
 
     /// From the run whose turn it is: up to `conditions_max` conditions, or one other request.
     fn next_batch(&mut self, conditions_max: usize) -> Option<Vec<DecisionRequest>> {
-        let mut later = self
+        let next = self
             .last_run
-            .iter()
-            .flat_map(|last| self.by_run.range(last..));
-        let next = later.find(|(run, _)| Some(**run) != self.last_run);
-        let run = *next.or_else(|| self.by_run.first_key_value())?.0;
+            .and_then(|last| self.by_run.range(last..).find(|(run, _)| **run != last));
+        let (&run, _) = next.or_else(|| self.by_run.first_key_value())?;
         self.last_run = Some(run);
 
         let mut queue = self.by_run.remove(&run)?;
@@ -266,12 +263,12 @@ impl DecisionThread {
         };
 
         let payload = match stage(&self.driver, part, &bytes)? {
-            Ok(payload) => payload,
-            Err(Refusal::NotStaged) => {
+            StageOutcome::Ready(payload) => payload,
+            StageOutcome::ChunkLost => {
                 self.commands.push(decided(request, NodeDecision::True));
                 return Ok(());
             }
-            Err(refusal) => {
+            StageOutcome::Refused(refusal) => {
                 let reason = format!("cannot store it: {}", refusal_error(refusal).message);
                 self.commands
                     .push(decided(request, NodeDecision::Error(reason.into())));
@@ -334,8 +331,8 @@ pub fn evaluate(
     Ok(decisions.pop().map(|decision| decided(request, decision)))
 }
 
-/// The decisions for conditions, or for one other request. Fails if that says nothing about the
-/// steps: the error is transient, or any one of several conditions may have caused it.
+/// The decisions for conditions, or for one other request. Fails if an error cannot be blamed on
+/// one step: it is transient, or any of several conditions may have caused it.
 fn evaluate_batch(
     batch: &[DecisionRequest],
     evaluator: &Evaluator,
@@ -382,11 +379,13 @@ fn evaluate_conditions(
     evaluator: &Evaluator,
     blobs: &dyn BlobSource,
 ) -> Result<Vec<NodeDecision>, Error> {
-    let expressions = batch.iter().filter_map(|request| match &request.kind {
-        DecisionKind::Condition { when, .. } => Some(when),
-        _ => None,
-    });
-    let expressions: BTreeSet<&String> = expressions.collect();
+    let expressions: BTreeSet<&String> = batch
+        .iter()
+        .filter_map(|request| match &request.kind {
+            DecisionKind::Condition { when, .. } => Some(when),
+            _ => None,
+        })
+        .collect();
     let job = FindUsedParameters(expressions.iter().copied().cloned().collect());
     let used: BTreeMap<_, _> = expressions
         .into_iter()
@@ -412,12 +411,14 @@ fn evaluate_conditions(
     }
 
     let results = evaluator.run(&EvaluateConditions(conditions), blobs)?;
-    let decision = |result| match result {
-        Ok(true) => Ok(NodeDecision::True),
-        Ok(false) => Ok(NodeDecision::False),
-        Err(error) => failure(error),
-    };
-    results.into_iter().map(decision).collect()
+    results
+        .into_iter()
+        .map(|result| match result {
+            Ok(true) => Ok(NodeDecision::True),
+            Ok(false) => Ok(NodeDecision::False),
+            Err(error) => failure(error),
+        })
+        .collect()
 }
 
 /// The decision that fails a step, unless the error is transient. A request without a decision

@@ -54,7 +54,7 @@ impl TaskQueue for TaskThreads {
     fn enqueue(&mut self, _: &Namespace, task: LeaderTask) -> io::Result<()> {
         match task {
             LeaderTask::Archive(run) => {
-                for archiver in self.archiver.iter() {
+                if let Some(archiver) = &self.archiver {
                     archiver.archive(run);
                 }
                 Ok(())

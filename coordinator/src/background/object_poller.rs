@@ -50,9 +50,14 @@ struct PollStatus {
 
 #[derive(Default)]
 struct BucketQueue {
-    /// Pipelines, each with the URL for which it was queued.
-    waiting: VecDeque<(Arc<str>, String)>,
+    waiting: VecDeque<QueuedPoll>,
     threads: usize,
+}
+
+struct QueuedPoll {
+    pipeline: Arc<str>,
+    /// The URL that the pipeline watched when the poll was queued.
+    url: String,
 }
 
 impl ObjectPoller {
@@ -80,9 +85,9 @@ impl ObjectPoller {
         };
         let watch = ObjectWatch::starting_at(clock::wall());
         let recent = |object: ListedObject| Some(id_of(&object)).filter(|id| watch.is_new(*id));
-        let existing = WatchedPrefix::parse(pattern.directory())?.list(&self.0.allowed, recent);
+        let listed = WatchedPrefix::parse(pattern.directory())?.list(&self.0.allowed, recent);
         let namespace = self.0.driver.namespace();
-        let existing = existing.map_err(|error| match error.code {
+        let existing = listed.map_err(|error| match error.code {
             Code::Forbidden if !namespace.is_default() => error.with_help(format!(
                 "a prefix for this namespace is written `{namespace}:PREFIX`"
             )),
@@ -132,11 +137,11 @@ impl Poller {
             .buckets
             .retain(|_, queue| queue.threads > 0 || !queue.waiting.is_empty());
         for (bucket, queue) in &mut polls.buckets {
-            for _ in 0..queue
+            let new_threads = queue
                 .waiting
                 .len()
-                .min(THREADS_PER_BUCKET_MAX - queue.threads)
-            {
+                .min(THREADS_PER_BUCKET_MAX - queue.threads);
+            for _ in 0..new_threads {
                 let poller = self.clone();
                 let bucket = bucket.clone();
                 spawn_thread("object-listing", move || poller.drain(&bucket))?;
@@ -147,16 +152,22 @@ impl Poller {
     }
 
     /// Takes the next poll of a bucket. If there is none, the calling thread must end.
-    fn next_poll(&self, bucket: &str) -> Option<(Arc<str>, String)> {
+    fn next_poll(&self, bucket: &str) -> Option<QueuedPoll> {
         let mut polls = self.lock();
         let queue = polls.buckets.get_mut(bucket)?;
         let next = queue.waiting.pop_front();
-        queue.threads -= usize::from(next.is_none());
+        if next.is_none() {
+            queue.threads -= 1;
+        }
         next
     }
 
     fn drain(&self, bucket: &str) {
-        while let Some((name, url)) = self.next_poll(bucket) {
+        while let Some(QueuedPoll {
+            pipeline: name,
+            url,
+        }) = self.next_poll(bucket)
+        {
             let error = isolated(|| self.poll(&name)).err().map(|error| {
                 [vec![error.message], error.details, error.help]
                     .concat()
@@ -209,13 +220,9 @@ impl Poller {
         let key = name.clone();
         let room = self.driver.read(move |state| state.trigger_room(&key))?;
         for change in pattern.changes(objects, room, now) {
-            // The next poll, by whichever leader, finds the remaining objects again.
-            if self
-                .driver
-                .cluster()
-                .propose(change.into_command(self.driver.namespace().clone(), name.clone()))?
-                != Reply::Done
-            {
+            let command = change.into_command(self.driver.namespace().clone(), name.clone());
+            if self.driver.cluster().propose(command)? != Reply::Done {
+                // The next poll, by whichever leader, finds the remaining objects again.
                 break;
             }
         }
@@ -242,7 +249,10 @@ impl Polls {
                 status.last_poll = Some(now);
                 status.is_pending = true;
                 let queue = self.buckets.entry(bucket_of(&status.url)).or_default();
-                queue.waiting.push_back((name.clone(), status.url.clone()));
+                queue.waiting.push_back(QueuedPoll {
+                    pipeline: name.clone(),
+                    url: status.url.clone(),
+                });
             }
             self.pipelines.insert(name, status);
         }

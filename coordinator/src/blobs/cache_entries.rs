@@ -27,11 +27,12 @@ impl ClusterBlobs {
                 entries.insert(key, CacheEntry::from_bytes(&bytes).unwrap_or_default());
             };
             store.read_by_digest(RESULTS_DIR, add).await?;
-            let traces = entries
+            let distinct: HashSet<_> = entries
                 .values()
                 .flat_map(|entry| &entry.results)
-                .map(|result| result.trace);
-            let traces = Vec::from_iter(traces.collect::<HashSet<_>>());
+                .map(|result| result.trace)
+                .collect();
+            let traces = Vec::from_iter(distinct);
             let stored: HashSet<_> = store
                 .sizes(&traces)
                 .await?
@@ -78,10 +79,8 @@ impl ClusterBlobs {
         }
 
         let salt = own()?;
-        store
-            .put_bytes(SALT_FILE, salt.0.to_vec())
-            .await
-            .map(|()| salt)
+        store.put_bytes(SALT_FILE, salt.0.to_vec()).await?;
+        Ok(salt)
     }
 
     fn result_cache(&self) -> ResultCache {

@@ -35,11 +35,10 @@ impl ClusterBlobs {
         let Some(transfer) = &mut submission.context.transfer else {
             return Ok(());
         };
-        for (key, listing) in transfer
-            .checkpoints
-            .drain(..)
-            .filter_map(|checkpoint| checkpoint.key.zip(checkpoint.tree))
-        {
+        for checkpoint in transfer.checkpoints.drain(..) {
+            let (Some(key), Some(listing)) = (checkpoint.key, checkpoint.tree) else {
+                continue;
+            };
             // A record that points to anything but a listing would break every later deletion.
             Tree::load_root(self, listing)?;
             self.runtime.block_on(self.share_checkpoint(run, listing))?;
@@ -82,7 +81,7 @@ impl ClusterBlobs {
         Ok(())
     }
 
-    /// One listing instead of one for each run, since few runs have checkpoints.
+    /// The markers of all runs. Few runs have any, so this is cheaper than a request for each run.
     fn all_markers(&self) -> Result<Vec<String>, Error> {
         let Some(store) = self.shared_store() else {
             return Ok(Vec::new());

@@ -54,7 +54,7 @@ fn append_to_history(store: &BlobStore, run: &str, listing: Digest) -> Result<()
     let path = history_file(store, run);
     let written = fs::create_dir_all(history_dir(store)).and_then(|()| {
         let mut file = fs::File::options().create(true).append(true).open(&path)?;
-        // The line before may be torn.
+        // Start with a newline, since a crash may have torn the previous line.
         file.write_all(format!("\n{listing}").as_bytes())?;
         file.sync_data()
     });
@@ -68,10 +68,7 @@ pub fn history(store: &BlobStore, run: &RunId) -> Result<Vec<Digest>, Error> {
 
 /// All listings ever recorded for any run.
 pub fn all_histories(store: &BlobStore) -> Result<Vec<Digest>, Error> {
-    let files = fs::read_dir(history_dir(store))
-        .into_iter()
-        .flatten()
-        .flatten();
+    let files = readable_entries(history_dir(store));
     Ok(files
         .map(|file| read_history(&file.path()))
         .collect::<Result<Vec<_>, _>>()?
@@ -88,48 +85,59 @@ fn read_history(path: &Path) -> Result<Vec<Digest>, Error> {
 
 /// Removes all records of these runs.
 pub fn remove_runs(store: &BlobStore, runs: &BTreeSet<RunId>) -> Result<(), Error> {
-    current(store, |run| runs.contains(run))
-        .iter()
-        .try_for_each(|(_, path)| files::remove_if_exists(path))?;
-    runs.iter()
-        .try_for_each(|run| files::remove_if_exists(&history_file(store, run.as_str())))
+    for (_, path) in current(store, |run| runs.contains(run)) {
+        files::remove_if_exists(&path)?;
+    }
+    for run in runs {
+        files::remove_if_exists(&history_file(store, run.as_str()))?;
+    }
+    Ok(())
 }
 
 /// The latest listing, with the fence of its lease.
 pub fn find(store: &BlobStore, key: Digest) -> Result<Option<(u64, Digest)>, Error> {
     let text =
         files::read_if_exists(&records_dir(store).join(key.to_string()))?.unwrap_or_default();
-    Ok(parse_record(&String::from_utf8_lossy(&text)).map(|(fence, listing, _)| (fence, listing)))
+    Ok(parse_record(&String::from_utf8_lossy(&text)).map(|record| (record.fence, record.listing)))
+}
+
+struct CheckpointRecord<'a> {
+    fence: u64,
+    listing: Digest,
+    run: &'a str,
 }
 
 /// Parses `FENCE LISTING RUN`.
-fn parse_record(text: &str) -> Option<(u64, Digest, &str)> {
+fn parse_record(text: &str) -> Option<CheckpointRecord<'_>> {
     let mut fields = text.splitn(3, ' ');
     let fence = fields.next()?.parse().ok()?;
     let listing = Digest::from_hex(fields.next()?)?;
-    Some((fence, listing, fields.next()?))
+    Some(CheckpointRecord {
+        fence,
+        listing,
+        run: fields.next()?,
+    })
 }
 
 /// The current listings of the selected runs, with the paths of their records.
 pub fn current(store: &BlobStore, is_selected: impl Fn(&RunId) -> bool) -> Vec<(Digest, PathBuf)> {
-    let records = fs::read_dir(records_dir(store))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let listing = |path: PathBuf| {
-        let text = fs::read_to_string(&path).ok()?;
-        let (_, listing, run) = parse_record(&text)?;
-        is_selected(&RunId::new(run)).then_some((listing, path))
-    };
-    records
-        .filter_map(|record| listing(record.path()))
-        .collect()
+    let records = readable_entries(records_dir(store));
+    let mut listings = Vec::new();
+    for entry in records {
+        let path = entry.path();
+        if let Ok(text) = fs::read_to_string(&path)
+            && let Some(record) = parse_record(&text)
+            && is_selected(&RunId::new(record.run))
+        {
+            listings.push((record.listing, path));
+        }
+    }
+    listings
 }
 
 /// Removes records from before this time. Their steps have ended, or restarted elsewhere.
 pub fn expire(store: &BlobStore, cutoff: SystemTime) -> Result<(), Error> {
-    let dirs = [records_dir(store), history_dir(store)].map(fs::read_dir);
-    for entry in dirs.into_iter().flatten().flatten().flatten() {
+    for entry in readable_entries(records_dir(store)).chain(readable_entries(history_dir(store))) {
         let is_old = entry
             .metadata()
             .and_then(|metadata| metadata.modified())
@@ -139,6 +147,11 @@ pub fn expire(store: &BlobStore, cutoff: SystemTime) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+/// The entries of a directory, ignoring errors. A missing directory counts as empty.
+fn readable_entries(directory: PathBuf) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
 }
 
 #[cfg(test)]

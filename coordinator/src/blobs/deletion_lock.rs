@@ -52,20 +52,10 @@ impl ClusterBlobs {
         }
 
         uses.retain(|blob| maybe_removed.contains(&blob));
-        let find_missing = |blobs: &[Digest]| {
-            let present: HashSet<Digest> = self
-                .sizes(blobs)?
-                .into_iter()
-                .map(|(digest, _)| digest)
-                .collect();
-            Ok(blobs
-                .iter()
-                .copied()
-                .filter(|blob| !present.contains(blob))
-                .collect())
-        };
-
-        if uses.unsatisfied(&find_missing)?.is_empty() {
+        if uses
+            .unsatisfied(&|blobs| self.find_missing(blobs))?
+            .is_empty()
+        {
             return Ok(guard);
         }
         Err(Error::new(
@@ -76,29 +66,35 @@ impl ClusterBlobs {
         .with_help("submit again to upload the files again"))
     }
 
+    fn find_missing(&self, blobs: &[Digest]) -> Result<HashSet<Digest>, Error> {
+        let stored = self.find_stored(blobs)?;
+        Ok(blobs
+            .iter()
+            .copied()
+            .filter(|blob| !stored.contains(blob))
+            .collect())
+    }
+
+    fn find_stored(&self, blobs: &[Digest]) -> Result<HashSet<Digest>, Error> {
+        let sizes = self.sizes(blobs)?;
+        Ok(sizes.into_iter().map(|(blob, _)| blob).collect())
+    }
+
     /// Returns the blobs that are not stored. The others count as just used.
     pub(super) fn renew_or_miss(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-        let blobs_without = |is_stored: &dyn Fn(Digest) -> bool| {
-            blobs
-                .iter()
-                .copied()
-                .filter(|blob| !is_stored(*blob))
-                .collect()
-        };
-
+        let mut missing = blobs.to_vec();
         if !self.is_shared() {
-            return Ok(blobs_without(&|blob| self.store.renew(blob)));
+            missing.retain(|blob| !self.store.renew(*blob));
+            return Ok(missing);
         }
-        let stored: HashSet<Digest> = self
-            .sizes(blobs)?
-            .into_iter()
-            .map(|(blob, _)| blob)
-            .collect();
+
+        let stored = self.find_stored(blobs)?;
         let now = clock::wall();
         let mut renewed = self.renewed();
         renewed.retain(|_, at| u128::from(now.since(*at).0) < RECENT_REMOVAL_WINDOW.as_micros());
         renewed.extend(stored.iter().map(|blob| (*blob, now)));
-        Ok(blobs_without(&|blob| stored.contains(&blob)))
+        missing.retain(|blob| !stored.contains(blob));
+        Ok(missing)
     }
 
     pub(super) fn renewed(&self) -> MutexGuard<'_, HashMap<Digest, WallTime>> {

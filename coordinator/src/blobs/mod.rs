@@ -107,8 +107,8 @@ impl ClusterBlobs {
         self.with_local(blob, BlobStore::read)
     }
 
-    /// Only the shared store can tell that a blob is lost: garbage collection deletes what a lost
-    /// listing names. So a copy that is evicted or corrupt is fetched again.
+    /// Reads the local copy of a blob, and fetches it again if it is evicted or corrupt. Reporting
+    /// a listing as lost by mistake would let garbage collection delete the blobs that it names.
     fn with_local<T>(
         &self,
         blob: Digest,
@@ -205,9 +205,9 @@ impl BlobSource for ClusterBlobs {
 
     fn open_for_loading(&self, blob: Digest) -> Result<File, Error> {
         let file = self.open_file(blob)?;
-        let metadata = file.metadata();
-        let metadata =
-            metadata.map_err(|error| Error::storage("read", &self.store.path(blob), &error))?;
+        let metadata = file
+            .metadata()
+            .map_err(|error| Error::storage("read", &self.store.path(blob), &error))?;
         allowance::before_loading(metadata.len())?;
         Ok(file)
     }

@@ -6,7 +6,7 @@
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Seek};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
@@ -65,37 +65,16 @@ impl<'a> PartialBlob<'a> {
         remove_expired(store)?;
         files::create_private_dir(&directory(store))?;
         let path = path_of(store, uploader, blob);
-        let open = || -> io::Result<Option<File>> {
-            let mut options = File::options();
-            let file = options
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .open(&path)?;
-            match file.try_lock() {
-                Err(TryLockError::WouldBlock) => return Ok(None),
-                locked => locked?,
-            }
-
-            // The last holder of the lock may have turned this file into a blob.
-            let metadata = file.metadata()?;
-            let is_partial = fs::metadata(&path).is_ok_and(|named| named.ino() == metadata.ino());
-            if !is_partial || metadata.len() < offset {
-                return Ok(None);
-            }
-            file.set_len(offset).map(|()| Some(file))
-        };
-
-        let file = open().map_err(|error| Error::storage("write", &path, &error))?;
-        let file = file.ok_or_else(|| {
-            Error::new(
-                Code::Busy,
-                format!("cannot continue blob {blob} at byte {offset}"),
-            )
-            .with_detail("another upload of the same blob has interfered")
-            .with_help("send the whole blob with PutBlobs")
-        })?;
+        let file = lock_and_truncate(&path, offset)
+            .map_err(|error| Error::storage("write", &path, &error))?
+            .ok_or_else(|| {
+                Error::new(
+                    Code::Busy,
+                    format!("cannot continue blob {blob} at byte {offset}"),
+                )
+                .with_detail("another upload of the same blob has interfered")
+                .with_help("send the whole blob with PutBlobs")
+            })?;
         Ok(PartialBlob {
             store,
             blob,
@@ -111,7 +90,7 @@ impl<'a> PartialBlob<'a> {
             return Err(Error::new(Code::Usage, message));
         }
         if let Err(error) = self.file.write_all_at(bytes, offset) {
-            // It must not keep a full disk full.
+            // The disk may be full, so free the space of the partial file.
             files::remove_if_exists(&self.path)?;
             return Err(Error::storage("write", &self.path, &error));
         }
@@ -137,6 +116,30 @@ impl<'a> PartialBlob<'a> {
         }
         writer.commit_durably()
     }
+}
+
+/// Opens and locks a partial file, and cuts it to `offset`. None if another upload has interfered.
+fn lock_and_truncate(path: &Path, offset: u64) -> io::Result<Option<File>> {
+    let mut options = File::options();
+    let file = options
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => return Ok(None),
+        locked => locked?,
+    }
+
+    // The last holder of the lock may have turned this file into a blob.
+    let metadata = file.metadata()?;
+    let is_partial = fs::metadata(path).is_ok_and(|named| named.ino() == metadata.ino());
+    if !is_partial || metadata.len() < offset {
+        return Ok(None);
+    }
+    file.set_len(offset)?;
+    Ok(Some(file))
 }
 
 #[cfg(test)]

@@ -10,17 +10,22 @@ use super::CoordinatorArguments;
 
 /// Listens on the address, and also on loopback, where local clients look for the coordinator.
 pub(super) fn listen(address: SocketAddr) -> Result<(SocketAddr, Vec<TcpListener>), Error> {
-    let bind = |address: SocketAddr| {
-        let listener = TcpListener::bind(address);
-        let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
-        bound.map_err(|error| listen_error(address, &error))
-    };
-    let (address, first) = bind(address)?;
+    let first = bind(address)?;
+    let address = first
+        .local_addr()
+        .map_err(|error| listen_error(address, &error))?;
     let mut listeners = vec![first];
     if !address.ip().is_unspecified() && !address.ip().is_loopback() {
-        listeners.push(bind(SocketAddr::from((Ipv4Addr::LOCALHOST, address.port())))?.1);
+        listeners.push(bind(SocketAddr::from((
+            Ipv4Addr::LOCALHOST,
+            address.port(),
+        )))?);
     }
     Ok((address, listeners))
+}
+
+fn bind(address: SocketAddr) -> Result<TcpListener, Error> {
+    TcpListener::bind(address).map_err(|error| listen_error(address, &error))
 }
 
 /// The URL at which the readers of an alert find the web UI.
@@ -45,19 +50,10 @@ pub(super) fn external_address(
         return Some(advertised.to_string());
     }
     if !address.ip().is_unspecified() {
-        return Some(address)
-            .filter(|bound| !bound.ip().is_loopback())
-            .map(|bound| bound.to_string());
+        return (!address.ip().is_loopback()).then(|| address.to_string());
     }
 
-    // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
-    let route = || {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        socket.connect((Ipv4Addr::new(198, 51, 100, 1), DEFAULT_PORT))?;
-        socket.local_addr()
-    };
-
-    let host = route()
+    let host = default_route_source()
         .map(|address| address.ip().to_string())
         .unwrap_or_else(|_| {
             rustix::system::uname()
@@ -66,6 +62,14 @@ pub(super) fn external_address(
                 .into_owned()
         });
     Some(format!("{host}:{}", address.port()))
+}
+
+/// This machine's address on its default route.
+fn default_route_source() -> io::Result<SocketAddr> {
+    // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.connect((Ipv4Addr::new(198, 51, 100, 1), DEFAULT_PORT))?;
+    socket.local_addr()
 }
 
 pub(super) fn listen_error(address: SocketAddr, cause: &io::Error) -> Error {

@@ -241,8 +241,9 @@ fn parse_duration(text: &str) -> Result<Span, ArgumentError> {
 }
 
 fn parse_state_limit(text: &str) -> Result<u64, &'static str> {
-    let bytes = dagmar_daemon::config::parse_size(text).ok();
-    let bytes = bytes.filter(|bytes| (1_000_000..=NAMESPACE_STATE_BYTES_MAX).contains(bytes));
+    let bytes = dagmar_daemon::config::parse_size(text)
+        .ok()
+        .filter(|bytes| (1_000_000..=NAMESPACE_STATE_BYTES_MAX).contains(bytes));
     bytes.ok_or("expected a size from 1MB to 16GB")
 }
 
@@ -278,7 +279,8 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, ArgumentError> {
     };
     let resolved = text
         .to_socket_addrs()
-        .or_else(|_| (&*text, DEFAULT_PORT).to_socket_addrs());
-    let resolved = resolved.ok().and_then(|mut resolved| resolved.next());
+        .or_else(|_| (&*text, DEFAULT_PORT).to_socket_addrs())
+        .ok()
+        .and_then(|mut resolved| resolved.next());
     resolved.ok_or(ArgumentError::ListenAddress)
 }

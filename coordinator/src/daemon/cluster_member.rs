@@ -16,7 +16,6 @@ use tokio::time::Instant;
 use tonic::service::Routes;
 
 use super::{CoordinatorAction, CoordinatorArguments, log_error, open_log, recovery};
-use crate::InitialLog;
 use crate::auth::authority::CertificateAuthority;
 use crate::background::spawn_error;
 use crate::grpc::forward::Forwarder;
@@ -29,6 +28,7 @@ use crate::raft::peers::{
     maintain_membership, read_storage_id, replica_id_of, storage_id,
 };
 use crate::raft::store::LocalLogStore;
+use crate::{InitialLog, PeerConfig};
 
 /// How long a stopping leader waits for its successor.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,10 +96,11 @@ impl ClusterMember {
             level,
             ..
         } = arguments;
-        let roster = |local| Arc::new(Roster::new(instance_id, local, *level, addresses.clone()));
+        let new_roster =
+            |local| Arc::new(Roster::new(instance_id, local, *level, addresses.clone()));
         let (roster, initial_log) = if LocalLogStore::is_uninitialized(&log) {
             let storage = storage_id(&log)?;
-            let roster = roster(replica_id_of(storage));
+            let roster = new_roster(replica_id_of(storage));
             let joining = JoiningMember {
                 log_dir: log.clone(),
                 storage,
@@ -120,7 +121,7 @@ impl ClusterMember {
                 }
                 log_error(data_dir, &error)
             })?;
-            let roster = roster(log.owner.replica);
+            let roster = new_roster(log.owner.replica);
             roster.set_cluster(log.owner.cluster);
             (roster, InitialLog::Open(Box::new(log)))
         };
@@ -142,13 +143,12 @@ impl ClusterMember {
         ))
     }
 
-    /// The parts that the driver needs.
-    pub fn parts(&self) -> (Arc<Roster>, Arc<PeerNetwork>, PathBuf) {
-        (
-            self.roster.clone(),
-            self.network.clone(),
-            self.log_dir.clone(),
-        )
+    pub fn peer_config(&self) -> PeerConfig {
+        PeerConfig {
+            roster: self.roster.clone(),
+            network: self.network.clone(),
+            log_dir: self.log_dir.clone(),
+        }
     }
 
     /// Adds the methods for other members, and forwards calls that are for the leader.
@@ -177,14 +177,12 @@ impl ClusterMember {
     /// Transfers leadership to another member, so that the cluster need not wait for a timeout.
     pub async fn transfer_leadership(&self, driver: &DriverHandle) {
         let started_at = Instant::now();
-        let others = || {
-            self.roster
-                .members()
-                .into_iter()
-                .filter(|member| !member.is_leader)
-        };
-
-        let Some(next) = others().find(|member| member.is_voter && member.is_reachable) else {
+        let successor = self
+            .roster
+            .members()
+            .into_iter()
+            .find(|member| !member.is_leader && member.is_voter && member.is_reachable);
+        let Some(next) = successor else {
             return;
         };
         if self.roster.leader() != LeaderLocation::Local {
@@ -241,9 +239,10 @@ pub fn resolve_member_list(
         own: local,
     }) = &arguments.action
     {
-        let local = local
-            .clone()
-            .map_or_else(|| local_address_towards(seed, arguments.listen), Ok)?;
+        let local = match local {
+            Some(address) => address.clone(),
+            None => local_address_towards(seed, arguments.listen)?,
+        };
         if local == *seed {
             return Err(Error::new(
                 Code::Usage,
@@ -260,14 +259,7 @@ pub fn resolve_member_list(
 
 /// The address at which another coordinator reaches this one.
 fn local_address_towards(peer: &Address, listen: SocketAddr) -> Result<Address, Error> {
-    // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
-    let socket = UdpSocket::bind((listen.ip(), 0));
-    let local = socket.and_then(|socket| {
-        socket
-            .connect(peer.to_string())
-            .and_then(|()| socket.local_addr())
-    });
-    let local = local.map_err(|error| {
+    let local = source_address(peer, listen).map_err(|error| {
         Error::new(
             Code::Unreachable,
             format!("no route from {listen} to {peer}"),
@@ -279,6 +271,13 @@ fn local_address_towards(peer: &Address, listen: SocketAddr) -> Result<Address, 
         ))
     })?;
     Address::parse(&SocketAddr::new(local.ip().to_canonical(), listen.port()).to_string())
+}
+
+fn source_address(peer: &Address, listen: SocketAddr) -> std::io::Result<SocketAddr> {
+    // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
+    let socket = UdpSocket::bind((listen.ip(), 0))?;
+    socket.connect(peer.to_string())?;
+    socket.local_addr()
 }
 
 /// Checks that a member has what all coordinators of a cluster must share.

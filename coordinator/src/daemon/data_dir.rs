@@ -1,6 +1,5 @@
 //! Creates the data directory, and closes it to other users.
 
-use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -40,11 +39,10 @@ fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
         return Ok(());
     }
 
-    // Every new file system has this one.
-    let is_foreign = |name: &OsStr| name != "lost+found";
+    // `lost+found` does not count, since every new file system has it.
     let mut entries = fs::read_dir(data_dir).map_err(to_error)?.flatten();
     if !CertificateAuthority::exists_in(data_dir)
-        && entries.any(|entry| is_foreign(&entry.file_name()))
+        && entries.any(|entry| entry.file_name() != "lost+found")
     {
         let display = data_dir.display();
         let message = format!("{display} contains other files and is accessible to other users");

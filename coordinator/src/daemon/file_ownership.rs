@@ -23,9 +23,14 @@ const BEFORE_FIRST_START: [&str; 4] = [".gitignore", "lost+found", "token", CERT
 
 /// The user who gets the files that root leaves in a data directory.
 pub struct DataOwner {
-    ids: (Uid, Gid),
+    ids: OwnerIds,
     /// The data directory, or the topmost directory that is created for it.
     root: PathBuf,
+}
+
+struct OwnerIds {
+    user: Uid,
+    group: Gid,
 }
 
 impl DataOwner {
@@ -55,15 +60,13 @@ impl DataOwner {
             _ => false,
         };
 
-        let default_owner = || {
-            if !is_new {
-                return None;
-            }
-            root.parent().and_then(owner_of).or_else(service_user)
+        let ids = match owner_of(&data_dir) {
+            Some(ids) => ids,
+            None if is_new => root.parent().and_then(owner_of).or_else(service_user)?,
+            None => return None,
         };
-
         Some(DataOwner {
-            ids: owner_of(&data_dir).or_else(default_owner)?,
+            ids,
             root: root.to_owned(),
         })
     }
@@ -71,7 +74,7 @@ impl DataOwner {
     /// Gives the owner everything in the directory that belongs to root.
     pub fn chown_files(&self) -> Result<(), Error> {
         self.chown_recursive(CWD, &self.root).map_err(|error| {
-            let user = self.ids.0.as_raw();
+            let user = self.ids.user.as_raw();
             let root = self.root.display();
             Error::storage("change the owner of", &self.root, &error.into())
                 .with_help(format!("chown -R {user} {root}"))
@@ -105,8 +108,8 @@ impl DataOwner {
             chownat(
                 &entry,
                 "",
-                Some(self.ids.0),
-                Some(self.ids.1),
+                Some(self.ids.user),
+                Some(self.ids.group),
                 AtFlags::EMPTY_PATH,
             )?;
         }
@@ -129,14 +132,17 @@ fn is_unused(data_dir: &Path, backup: Option<&OsStr>) -> bool {
 }
 
 /// None for root, and for a path that does not exist.
-fn owner_of(path: &Path) -> Option<(Uid, Gid)> {
+fn owner_of(path: &Path) -> Option<OwnerIds> {
     let metadata = fs::metadata(path)
         .ok()
         .filter(|metadata| metadata.uid() != 0)?;
-    Some((Uid::from_raw(metadata.uid()), Gid::from_raw(metadata.gid())))
+    Some(OwnerIds {
+        user: Uid::from_raw(metadata.uid()),
+        group: Gid::from_raw(metadata.gid()),
+    })
 }
 
-fn service_user() -> Option<(Uid, Gid)> {
+fn service_user() -> Option<OwnerIds> {
     fs::read_to_string("/etc/passwd")
         .ok()?
         .lines()
@@ -145,9 +151,9 @@ fn service_user() -> Option<(Uid, Gid)> {
             let [SERVICE_USER, _, user, group, ..] = fields[..] else {
                 return None;
             };
-            Some((
-                Uid::from_raw(user.parse().ok()?),
-                Gid::from_raw(group.parse().ok()?),
-            ))
+            Some(OwnerIds {
+                user: Uid::from_raw(user.parse().ok()?),
+                group: Gid::from_raw(group.parse().ok()?),
+            })
         })
 }

@@ -62,7 +62,7 @@ use crate::raft::backup::Backups;
 use crate::raft::handle::DriverHandle;
 use crate::raft::leader_queues::TaskQueue;
 use crate::raft::open::{OpenError, OpenLog};
-use crate::raft::peers::{Roster, is_leader};
+use crate::raft::peers::{PeerAccess, Roster, is_leader};
 use crate::raft::store::LocalLogStore;
 use crate::worker_logs::WorkerLogs;
 use crate::{Coordinator, CoordinatorConfig, InitialLog, web};
@@ -95,7 +95,7 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
     let owner = file_ownership::DataOwner::find(arguments);
     let data_dir = prepare_data_dir(arguments)?;
     let result = dispatch(arguments, &data_dir);
-    // A command that fails leaves files, too.
+    // Change the owner even after a failure, since a failed command leaves files too.
     let chowned = owner.map_or(Ok(()), |owner| owner.chown_files());
     result.and(chowned)
 }
@@ -176,11 +176,12 @@ fn run_daemon(
     let members = daemon.members.as_ref();
     report_ready(address, data_dir, members.is_none());
     let served = runtime.block_on(async {
-        let accepted = connections::accept(listeners, &tls, driver.access());
-        let accepted = accepted.map_err(|error| listen_error(address, &error))?;
+        let accepted = connections::accept(listeners, &tls, driver.access())
+            .map_err(|error| listen_error(address, &error))?;
         serve(routes, accepted, &coordinator, members).await
     });
-    shut_down(coordinator).and(served)
+    shut_down(coordinator)?;
+    served
 }
 
 /// What a daemon opens before its driver starts, and builds its other parts from.
@@ -284,7 +285,7 @@ impl<'a> Daemon<'a> {
         let arguments = self.arguments;
         CoordinatorConfig {
             initial_log,
-            peers: self.members.as_ref().map(ClusterMember::parts),
+            peers: self.members.as_ref().map(ClusterMember::peer_config),
             election_timeout: Some(arguments.elect_after),
             local_worker: None,
             lost_after: arguments.lost_after,
@@ -345,7 +346,10 @@ impl<'a> Daemon<'a> {
             arguments, driver, ..
         } = *self;
         let members = self.members.as_ref();
-        let peers = members.map(|members| (members.roster.clone(), members.network.clone()));
+        let peers = members.map(|members| PeerAccess {
+            roster: members.roster.clone(),
+            network: members.network.clone(),
+        });
         let audit = Outbox::start(driver.clone(), peers.clone(), self.runtime.handle());
 
         let cluster = self.authority.cluster();
@@ -426,28 +430,28 @@ fn start_audit_archiver(
         roster,
         runtime: runtime.handle().clone(),
     };
-    archiver.start().map(|()| segments)
+    archiver.start()?;
+    Ok(segments)
 }
 
 /// A runtime that is never shut down: other threads use it to access the store until the process
 /// exits, and would panic otherwise.
 fn leaked_runtime() -> Result<&'static Runtime, Error> {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = builder
+    let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .max_blocking_threads(BLOCKING_THREADS_MAX)
-        .build();
-    Ok(Box::leak(Box::new(
-        runtime.map_err(|error| spawn_error(&error))?,
-    )))
+        .build()
+        .map_err(|error| spawn_error(&error))?;
+    Ok(Box::leak(Box::new(runtime)))
 }
 
 fn shut_down(mut coordinator: Coordinator) -> Result<(), Error> {
     systemd::stopping();
     coordinator.stop();
-    coordinator
-        .failure()
-        .map_or(Ok(()), |reason| Err(driver_failure_error(reason)))
+    match coordinator.failure() {
+        Some(reason) => Err(driver_failure_error(reason)),
+        None => Ok(()),
+    }
 }
 
 /// Serves until the process is asked to stop, or its driver ends.
@@ -460,7 +464,7 @@ async fn serve(
     let shutdown = async {
         shutdown_signal().await;
         if let Some(members) = members {
-            // The others still need this one to respond.
+            // Transfer before the server stops: the other coordinators need its responses.
             members.transfer_leadership(coordinator.handle()).await;
         }
     };
@@ -471,7 +475,9 @@ async fn serve(
         () = shutdown => Ok(()),
         () = driver_exit(coordinator) => Ok(()),
     };
-    members.inspect(|members| members.stop());
+    if let Some(members) = members {
+        members.stop();
+    }
     served
 }
 

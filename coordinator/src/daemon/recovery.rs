@@ -1,12 +1,13 @@
 //! Offline commands on a coordinator's data: restore and recover.
 
 use std::fs::{File, TryLockError};
-use std::io::Write as _;
+use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::HistoryPosition;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::display::format_count;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
@@ -40,11 +41,13 @@ pub fn require_authority(data_dir: &Path) -> Result<(), Error> {
         ))
 }
 
-/// Held by a daemon. The log has a lock of its own, but one that waits for its peers has no log.
+/// Takes the lock that keeps `restore` out while a daemon runs. The log's own lock is not enough: a
+/// daemon that still waits for its peers has no log.
 pub fn exclude_restores(data_dir: &Path) -> Result<File, Error> {
-    let locked =
-        File::open(data_dir).and_then(|directory| directory.lock_shared().map(|()| directory));
-    locked.map_err(|error| Error::storage("lock", data_dir, &error))
+    let to_error = |error| Error::storage("lock", data_dir, &error);
+    let directory = File::open(data_dir).map_err(to_error)?;
+    directory.lock_shared().map_err(to_error)?;
+    Ok(directory)
 }
 
 fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
@@ -85,13 +88,7 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
         let file = data_dir.join(DOWNLOADED_BACKUP_FILE);
         let runtime = Runtime::new().map_err(|error| spawn_error(&error))?;
         let store = SharedStore::open(source)?;
-        let created_at = runtime.block_on(async {
-            backup::check_format(&store).await?;
-            let (name, created_at) = backup::newest(&store)
-                .await?
-                .ok_or_else(|| no_backup_error(source))?;
-            store.get_file(&name, &file).await.map(|()| created_at)
-        })?;
+        let created_at = runtime.block_on(download_newest_backup(&store, source, &file))?;
         let restored = restore::from_backup(
             &file,
             &log,
@@ -108,6 +105,20 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
     };
     let since = created_at.map_or("after the backup was taken".to_owned(), format_after);
     print_summary(&restored, &format!("only changes made {since} are lost"))
+}
+
+/// Returns the time at which the backup was taken.
+async fn download_newest_backup(
+    store: &SharedStore,
+    url: &str,
+    file: &Path,
+) -> Result<WallTime, Error> {
+    backup::check_format(store).await?;
+    let (name, created_at) = backup::newest(store)
+        .await?
+        .ok_or_else(|| no_backup_error(url))?;
+    store.get_file(&name, file).await?;
+    Ok(created_at)
 }
 
 fn finished_runs(store: &SharedStore, runtime: &Runtime, since: HistoryPositions) -> FinishedRuns {
@@ -134,20 +145,20 @@ fn defer_reconciliation(data_dir: &Path, restored: &RestoreSummary) -> Result<()
 
 fn deferred_positions(data_dir: &Path) -> Result<Option<HistoryPositions>, Error> {
     let bytes = files::read_if_exists(&data_dir.join(RECONCILE_MARKER_FILE))?;
-    let parse = |line: &str| {
-        let (namespace, position) = line.split_once(' ')?;
-        Some((
-            namespace.parse().ok()?,
-            HistoryPosition(position.parse().unwrap_or_default()),
-        ))
-    };
-
     Ok(bytes.map(|bytes| {
         String::from_utf8_lossy(&bytes)
             .lines()
-            .filter_map(parse)
+            .filter_map(parse_position)
             .collect()
     }))
+}
+
+fn parse_position(line: &str) -> Option<(Namespace, HistoryPosition)> {
+    let (namespace, position) = line.split_once(' ')?;
+    Some((
+        namespace.parse().ok()?,
+        HistoryPosition(position.parse().unwrap_or_default()),
+    ))
 }
 
 /// At the first start of a log that was made without its store, ends the runs that the store knows
@@ -192,11 +203,10 @@ pub fn protect_backups(
         return Ok(());
     }
 
-    let found = runtime.block_on(backup::unrestored(store))?;
-    found.map_or(
-        Ok(()),
-        |error| Err(error.at(data_dir.display().to_string())),
-    )
+    match runtime.block_on(backup::unrestored(store))? {
+        Some(error) => Err(error.at(data_dir.display().to_string())),
+        None => Ok(()),
+    }
 }
 
 fn no_backup_error(store: &str) -> Error {
@@ -234,33 +244,38 @@ fn format_after(time: WallTime) -> String {
 }
 
 fn print_summary(restored: &RestoreSummary, lost: &str) -> Result<(), Error> {
+    write_summary(&mut std::io::stdout().lock(), restored, lost)
+        .map_err(|error| Error::new(Code::Storage, error.to_string()))
+}
+
+fn write_summary(
+    out: &mut impl Write,
+    restored: &RestoreSummary,
+    lost: &str,
+) -> std::io::Result<()> {
     let runs = format_count(restored.live_runs as u64, "live run");
-    let paused = restored.paused.iter().map(|(namespace, run, steps)| {
+    writeln!(
+        out,
+        "created a new cluster at entry {}, with {runs}",
+        restored.last_index
+    )?;
+    writeln!(out, "{lost}")?;
+    for (namespace, run, steps) in &restored.paused {
         let flag = if namespace.is_default() {
             String::new()
         } else {
             format!(" --namespace {namespace}")
         };
-        format!(
-            "{run} is paused: {} has `idempotent: false` and may have run since. If it has not, \
-             run: dagmar resume {run}{flag}\n",
-            steps.join(", ")
-        )
-    });
-    let paused = paused.collect::<String>();
-    let mut out = std::io::stdout().lock();
-    writeln!(
-        out,
-        "created a new cluster at entry {}, with {runs}",
-        restored.last_index
-    )
-    .and_then(|()| write!(out, "{lost}\n{paused}"))
-    .and_then(|()| writeln!(out, "if access was revoked since then, revoke it again"))
-    .and_then(|()| {
         writeln!(
             out,
-            "start this coordinator, then start the others with an empty --data"
-        )
-    })
-    .map_err(|error| Error::new(Code::Storage, error.to_string()))
+            "{run} is paused: {} has `idempotent: false` and may have run since. If it has not, \
+             run: dagmar resume {run}{flag}",
+            steps.join(", ")
+        )?;
+    }
+    writeln!(out, "if access was revoked since then, revoke it again")?;
+    writeln!(
+        out,
+        "start this coordinator, then start the others with an empty --data"
+    )
 }

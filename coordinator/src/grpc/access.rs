@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status};
 use super::handlers::blocking;
 use crate::auth::authority::{check_client_name, is_coordinator_name};
 use crate::auth::caller::Caller;
-use crate::auth::members::{Members, new_token};
+use crate::auth::members::{JoinedMember, Members, new_token};
 use crate::auth::random_id;
 use crate::refusals::malformed_error;
 
@@ -67,7 +67,8 @@ impl AccessService for AccessGrpc {
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::JoinResponse>, Status> {
         self.serve(request, |members, _, request| {
-            let (certificate, name) = members.join(&request.token, &request.signing_request)?;
+            let JoinedMember { name, certificate } =
+                members.join(&request.token, &request.signing_request)?;
             Ok(v1::JoinResponse {
                 certificate,
                 ca_certificate: members.authority.pem().to_owned(),
@@ -134,8 +135,10 @@ impl AccessService for AccessGrpc {
         request: Request<v1::SetRoleRequest>,
     ) -> Result<Response<v1::SetRoleResponse>, Status> {
         self.serve(request, |members, caller, request| {
-            let role = (request.role != 0).then(|| role_from_wire(request.role));
-            let role = role.transpose().map_err(malformed_error)?;
+            let role = match request.role {
+                0 => None,
+                role => Some(role_from_wire(role).map_err(malformed_error)?),
+            };
             if role.is_some_and(Role::is_for_machines) {
                 let message = "the role must be viewer, submitter, operator or admin";
                 return Err(Error::new(Code::Usage, message));
@@ -167,7 +170,8 @@ impl AccessService for AccessGrpc {
         request: Request<v1::RevokeRequest>,
     ) -> Result<Response<v1::RevokeResponse>, Status> {
         self.serve(request, |members, caller, request| {
-            revoke(members, caller.administrator(), request.target).map(|()| v1::RevokeResponse {})
+            revoke(members, caller.administrator(), request.target)?;
+            Ok(v1::RevokeResponse {})
         })
         .await
     }
@@ -297,52 +301,55 @@ fn list(table: &MemberTable, admin: &Administrator, now: WallTime) -> Vec<v1::Me
     for token in table.tokens().filter(|token| token.expires_at >= now) {
         tokens.entry(token.member).or_default().push(token);
     }
-    let summary = |member: &MemberRow| {
-        let mut tokens = match tokens.remove(&member.id) {
+    let mut members = Vec::new();
+    for member in table.members().filter(|member| admin.sees(member)) {
+        let visible_tokens = match tokens.remove(&member.id) {
             Some(tokens) if admin.manages(member) => tokens,
             _ => Vec::new(),
         };
-        tokens.sort_by_key(|token| token.expires_at);
-        let (kind, labels) = match &member.kind {
-            MemberKind::User => ("user", None),
-            MemberKind::Fleet(bounds) => ("workers", bounds.labels.clone()),
-            MemberKind::Sso(_) => ("sso", None),
-            MemberKind::External(_) => ("external", None),
-        };
-
-        v1::MemberSummary {
-            id: member.id.to_string(),
-            name: member.name.clone(),
-            kind: kind.to_owned(),
-            roles: roles(member, admin),
-            allowed_labels: labels.map(|labels| v1::AllowedLabels {
-                labels: labels
-                    .into_iter()
-                    .map(|(key, value)| v1::Label { key, value })
-                    .collect(),
-            }),
-            // It may be the admin of another namespace.
-            creator: if admin.manages(member) {
-                member.creator.clone()
-            } else {
-                String::new()
-            },
-            create_time: Some(timestamp(member.created_at)),
-            revoked: member.is_revoked,
-            tokens: tokens
-                .into_iter()
-                .map(|token| token_summary(token, member))
-                .collect(),
-        }
-    };
-
-    let mut members: Vec<_> = table
-        .members()
-        .filter(|member| admin.sees(member))
-        .map(summary)
-        .collect();
+        members.push(member_summary(member, visible_tokens, admin));
+    }
     members.sort_by(|a, b| a.name.cmp(&b.name));
     members
+}
+
+fn member_summary(
+    member: &MemberRow,
+    mut tokens: Vec<&TokenRow>,
+    admin: &Administrator,
+) -> v1::MemberSummary {
+    tokens.sort_by_key(|token| token.expires_at);
+    let (kind, labels) = match &member.kind {
+        MemberKind::User => ("user", None),
+        MemberKind::Fleet(bounds) => ("workers", bounds.labels.clone()),
+        MemberKind::Sso(_) => ("sso", None),
+        MemberKind::External(_) => ("external", None),
+    };
+
+    v1::MemberSummary {
+        id: member.id.to_string(),
+        name: member.name.clone(),
+        kind: kind.to_owned(),
+        roles: roles(member, admin),
+        allowed_labels: labels.map(|labels| v1::AllowedLabels {
+            labels: labels
+                .into_iter()
+                .map(|(key, value)| v1::Label { key, value })
+                .collect(),
+        }),
+        // Hidden from other admins, since the creator may belong to another namespace.
+        creator: if admin.manages(member) {
+            member.creator.clone()
+        } else {
+            String::new()
+        },
+        create_time: Some(timestamp(member.created_at)),
+        revoked: member.is_revoked,
+        tokens: tokens
+            .into_iter()
+            .map(|token| token_summary(token, member))
+            .collect(),
+    }
 }
 
 /// The member's roles that apply in the admin's namespaces.

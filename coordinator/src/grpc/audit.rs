@@ -92,8 +92,8 @@ impl AuditService for AuditGrpc {
         &self,
         request: Request<v1::AppendAuditRecordsRequest>,
     ) -> Result<Response<v1::AppendAuditRecordsResponse>, Status> {
-        let records = segments::decode(&request.get_ref().segment);
-        let records = records.map_err(|_| malformed_status(MalformedMessage("segment")))?;
+        let records = segments::decode(&request.get_ref().segment)
+            .map_err(|_| malformed_status(MalformedMessage("segment")))?;
         blocking(&self.driver, |driver| {
             driver.propose_durably(&Command::Audit(records))
         })

@@ -127,8 +127,10 @@ impl BlobService for BlobGrpc {
     ) -> Result<Response<v1::GetUploadOffsetResponse>, Status> {
         let uploader = Caller::of(request.extensions()).submitter().name;
         let blob = parse_digest(&request.into_inner().digest)?;
-        let offset = move |store: &BlobStore| Ok(partial_blobs::offset(store, &uploader, blob));
-        let offset = blocking(self.blobs.local_store(), offset).await?;
+        let offset = blocking(self.blobs.local_store(), move |store| {
+            Ok(partial_blobs::offset(store, &uploader, blob))
+        })
+        .await?;
         Ok(Response::new(v1::GetUploadOffsetResponse { offset }))
     }
 
@@ -183,8 +185,11 @@ impl BlobService for BlobGrpc {
         }
 
         let key = parse_digest(&key)?;
-        let listing = (!digest.is_empty()).then(|| parse_digest(&digest));
-        let listing = listing.transpose()?;
+        let listing = if digest.is_empty() {
+            None
+        } else {
+            Some(parse_digest(&digest)?)
+        };
         if let Some(listing) = listing {
             self.blobs
                 .share_checkpoint(&run_id, listing)
@@ -307,7 +312,8 @@ async fn receive_parts(
         };
         block_in_place(|| partial.append(blob, part.offset, &part.data))?;
         if part.is_last {
-            return block_in_place(|| partial.commit()).map(|()| blob);
+            block_in_place(|| partial.commit())?;
+            return Ok(blob);
         }
         open = Some(partial);
     }

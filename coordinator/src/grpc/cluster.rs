@@ -27,7 +27,7 @@ use crate::auth::caller::Caller;
 use crate::monitoring::Monitor;
 use crate::raft::backup;
 use crate::raft::handle::{DriverHandle, DriverInput};
-use crate::raft::peers::{MemberStatus, PeerInput, PeerNetwork, Peers, Roster};
+use crate::raft::peers::{MemberStatus, PeerAccess, PeerInput, Peers};
 
 /// The longest wait for the next leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,8 +38,7 @@ pub struct ClusterGrpc {
     cluster: String,
     started_at: WallTime,
     /// The coordinators of the cluster; None if this one is alone.
-    roster: Option<Arc<Roster>>,
-    network: Option<Arc<PeerNetwork>>,
+    peers: Option<PeerAccess>,
     monitor: Arc<Monitor>,
     /// The data directory, where backups are staged for download.
     data_dir: PathBuf,
@@ -52,16 +51,14 @@ impl ClusterGrpc {
         handle: &DriverHandle,
         cluster: &str,
         data_dir: &Path,
-        peers: Option<(Arc<Roster>, Arc<PeerNetwork>)>,
+        peers: Option<PeerAccess>,
         monitor: Arc<Monitor>,
     ) -> ClusterServiceServer<ClusterGrpc> {
-        let (roster, network) = peers.unzip();
         ClusterServiceServer::new(ClusterGrpc {
             handle: handle.clone(),
             cluster: cluster.to_owned(),
             started_at: clock::wall(),
-            roster,
-            network,
+            peers,
             monitor,
             data_dir: data_dir.to_owned(),
             backup_count: AtomicU64::new(0),
@@ -70,20 +67,18 @@ impl ClusterGrpc {
 
     /// The results of the health checks of the other coordinators, as far as they respond.
     async fn health_of_peers(&self) -> Vec<v1::HealthCheck> {
-        let Some((roster, network)) = self.roster.as_ref().zip(self.network.as_ref()) else {
+        let Some(PeerAccess { roster, network }) = &self.peers else {
             return Vec::new();
         };
-        let peers = roster
-            .members()
-            .into_iter()
-            .filter(|member| member.replica != roster.local_id());
         let mut calls = JoinSet::new();
-        for address in peers
-            .filter(|peer| peer.is_reachable)
-            .filter_map(|peer| peer.address)
-        {
-            let network = network.clone();
-            calls.spawn(async move { network.health_of(&address).await });
+        for member in roster.members() {
+            if member.replica != roster.local_id()
+                && member.is_reachable
+                && let Some(address) = member.address
+            {
+                let network = network.clone();
+                calls.spawn(async move { network.health_of(&address).await });
+            }
         }
 
         calls
@@ -96,7 +91,7 @@ impl ClusterGrpc {
     }
 
     fn member(&self, id: u64) -> Result<MemberStatus, Status> {
-        let members = self.roster.iter().flat_map(|roster| roster.members());
+        let members = self.peers.iter().flat_map(|peers| peers.roster.members());
         members
             .into_iter()
             .find(|member| member.replica.0 == id)
@@ -108,7 +103,7 @@ impl ClusterGrpc {
 
     /// Refuses a removal that would leave the reachable coordinators without a majority.
     fn check_quorum(&self, removed: ReplicaId) -> Result<(), Status> {
-        let Some(roster) = &self.roster else {
+        let Some(PeerAccess { roster, .. }) = &self.peers else {
             return Ok(());
         };
         let local_id = roster.local_id();
@@ -164,13 +159,13 @@ impl ClusterService for ClusterGrpc {
         request: Request<v1::GetHealthRequest>,
     ) -> Result<Response<v1::GetHealthResponse>, Status> {
         let coordinator = self
-            .roster
+            .peers
             .as_ref()
-            .map(|roster| roster.name_of(roster.local_id()));
+            .map(|PeerAccess { roster, .. }| roster.name_of(roster.local_id()));
 
         // An error may name the runs and the workers of any namespace.
         let sees_details = Caller::of(request.extensions()).sees_every_namespace();
-        let checks = self
+        let mut checks: Vec<_> = self
             .monitor
             .report()
             .0
@@ -183,8 +178,8 @@ impl ClusterService for ClusterGrpc {
                     let summary = Error::new(error.code, result.check.problem);
                     v1::Error::from(if sees_details { error } else { &summary })
                 }),
-            });
-        let mut checks: Vec<_> = checks.collect();
+            })
+            .collect();
         if !request.get_ref().local_only && sees_details {
             checks.extend(self.health_of_peers().await);
         }
@@ -196,25 +191,9 @@ impl ClusterService for ClusterGrpc {
         &self,
         _: Request<v1::ListMembersRequest>,
     ) -> Result<Response<v1::ListMembersResponse>, Status> {
-        let members = self.roster.iter().flat_map(|roster| roster.members());
-        let text = |address: Option<&Address>| address.map_or_else(String::new, Address::to_string);
-        let members = members.map(|member| v1::Coordinator {
-            replica_id: member.replica.0,
-            address: text(
-                member
-                    .report
-                    .advertised
-                    .as_ref()
-                    .or(member.address.as_ref()),
-            ),
-            peer_address: text(member.address.as_ref()),
-            is_leader: member.is_leader,
-            is_voter: member.is_voter,
-            is_reachable: member.is_reachable,
-            store_error: member.report.store_error.unwrap_or_default(),
-        });
+        let members = self.peers.iter().flat_map(|peers| peers.roster.members());
         Ok(Response::new(v1::ListMembersResponse {
-            members: members.collect(),
+            members: members.map(coordinator_summary).collect(),
         }))
     }
 
@@ -287,6 +266,25 @@ impl ClusterService for ClusterGrpc {
     }
 }
 
+fn coordinator_summary(member: MemberStatus) -> v1::Coordinator {
+    let text = |address: Option<&Address>| address.map_or_else(String::new, Address::to_string);
+    v1::Coordinator {
+        replica_id: member.replica.0,
+        address: text(
+            member
+                .report
+                .advertised
+                .as_ref()
+                .or(member.address.as_ref()),
+        ),
+        peer_address: text(member.address.as_ref()),
+        is_leader: member.is_leader,
+        is_voter: member.is_voter,
+        is_reachable: member.is_reachable,
+        store_error: member.report.store_error.unwrap_or_default(),
+    }
+}
+
 /// Takes a backup when its first chunk is requested, and streams it.
 fn backup_chunks(
     handle: DriverHandle,
@@ -294,9 +292,10 @@ fn backup_chunks(
 ) -> impl Iterator<Item = Result<v1::GetBackupResponse, Error>> {
     let mut open = None;
     let mut next = move || -> Result<_, Error> {
-        let file = open
-            .take()
-            .map_or_else(|| open_backup(&handle, &staging), Ok)?;
+        let file = match open.take() {
+            Some(file) => file,
+            None => open_backup(&handle, &staging)?,
+        };
         let mut data = Vec::new();
         let read = (&file).take(FILE_CHUNK_BYTES).read_to_end(&mut data);
         read.map_err(|error| Error::storage("read", &staging, &error))?;
@@ -331,11 +330,13 @@ fn status(state: &State, caller: &Caller) -> v1::GetStatusResponse {
         live_run_count: runs.count() as u64,
         ..v1::GetStatusResponse::default()
     };
-    for worker in state.workers().filter(|worker| {
-        visible
+    for worker in state.workers() {
+        let is_visible = visible
             .iter()
-            .any(|namespace| worker.namespaces.contains(namespace))
-    }) {
+            .any(|namespace| worker.namespaces.contains(namespace));
+        if !is_visible {
+            continue;
+        }
         status.ready_worker_count += u32::from(worker.ready_session.is_some());
         status.disconnected_worker_count += u32::from(worker.suspended_since.is_some());
         status.lease_count += u64::from(worker.leases);

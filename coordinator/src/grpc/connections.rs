@@ -180,11 +180,8 @@ impl ConnectionAcceptor {
         };
         if first[0] == TLS_HANDSHAKE_BYTE {
             let stream = self.tls.accept(stream).await?;
-            let certificate = stream
-                .get_ref()
-                .1
-                .peer_certificates()
-                .and_then(|chain| chain.first());
+            let (_, session) = stream.get_ref();
+            let certificate = session.peer_certificates().and_then(|chain| chain.first());
             info.certificate = certificate
                 .and_then(|certificate| CertificateClaims::from_der(certificate))
                 .map(Arc::new);
@@ -223,8 +220,8 @@ impl AcceptedConnection {
         }
     }
 
-    /// Without this, a partial request would hold its slot forever, and an unread response its
-    /// buffers.
+    /// Whether the connection is authenticated in time, still valid and still in use. Unless it is
+    /// closed, a partial request holds its slot forever, and an unread response its buffers.
     fn may_stay_open(&self) -> bool {
         let is_authenticated_in_time = !self.info.slot.is_unauthenticated()
             || self.opened_at.elapsed() < AUTHENTICATION_TIMEOUT;

@@ -182,7 +182,7 @@ pub(crate) fn describe_origin(extensions: &Extensions, headers: &mut HeaderMap) 
     let address = extensions
         .get()
         .map(|ClientAddress(address)| address.to_string());
-    for (name, text) in [
+    let origin_headers = [
         (CALLER_HEADER, credential.to_string()),
         (ADDRESS_HEADER, address.unwrap_or_default()),
         (
@@ -192,8 +192,9 @@ pub(crate) fn describe_origin(extensions: &Extensions, headers: &mut HeaderMap) 
                 .map(Namespace::to_field)
                 .unwrap_or_default(),
         ),
-    ] {
-        // All of them are ASCII.
+    ];
+    for (name, text) in origin_headers {
+        // The conversion cannot fail: all three values are ASCII.
         headers.insert(
             name,
             HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("")),

@@ -147,8 +147,10 @@ impl LoginService for LoginGrpc {
         &self,
         request: Request<v1::LoginRequest>,
     ) -> Result<Response<v1::LoginResponse>, Status> {
-        let proof = request.into_inner().proof;
-        let proof = proof.ok_or_else(|| malformed_status(MalformedMessage("proof")))?;
+        let proof = request
+            .into_inner()
+            .proof
+            .ok_or_else(|| malformed_status(MalformedMessage("proof")))?;
         let outcome = match self
             .with_providers(|providers| verify(providers, proof))
             .await?

@@ -139,7 +139,9 @@ impl PeerService for PeerGrpc {
         let request = request.into_inner();
         let replica = ReplicaId(request.replica_id);
         let cause = FailureCause::from_proto(request.cause());
-        if let Some(cause) = cause.filter(|cause| self.roster.record_failure(replica, *cause)) {
+        if let Some(cause) = cause
+            && self.roster.record_failure(replica, cause)
+        {
             let peer = self.roster.name_of(replica);
             tracing::error!(
                 peer,
@@ -184,11 +186,11 @@ impl PeerService for PeerGrpc {
         let runtime = Handle::current();
         tokio::task::spawn_blocking(move || {
             let _guard = guard;
-            let received = receive(&log_dir, first, chunks, &runtime, &sender);
-            let sent = received.and_then(|received| {
-                send_to_driver(&driver, PeerInput::Snapshot(Box::new(received)))
-            });
-            let response = sent.map(|()| v1::InstallSnapshotResponse::default());
+            let response =
+                receive(&log_dir, first, chunks, &runtime, &sender).and_then(|received| {
+                    send_to_driver(&driver, PeerInput::Snapshot(Box::new(received)))?;
+                    Ok(v1::InstallSnapshotResponse::default())
+                });
             // The sender may have gone away.
             let _ = sender.blocking_send(response.map_err(|error| to_status(&error)));
         });

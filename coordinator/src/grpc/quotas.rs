@@ -17,7 +17,7 @@ const CLIENT_CALLS_MAX: usize = STREAMS_MAX as usize;
 const CLIENT_CONNECTIONS_MAX: usize = 512;
 /// All three limits for a worker, which has a connection for every step that transfers files.
 const WORKER_QUOTA: usize = 2_048;
-/// A worker needs two. The others are for those that it has lost, and that have yet to time out.
+/// A worker needs two streams. The rest is room for broken streams that have not timed out yet.
 const PERMANENT_STREAMS_MAX: usize = 16;
 
 /// What a quota counts. Streams are counted separately, so that a member at that limit can still

@@ -10,7 +10,7 @@ use dagmar_api::{
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{LogIndex, RunId, check_run_id};
+use dagmar_common::ids::{LogIndex, RequestId, RunId, check_run_id};
 use dagmar_common::limits::RUN_CONTEXT_NAME_BYTES_MAX;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::retry::MarkSucceeded;
@@ -162,8 +162,12 @@ impl run_service_server::RunService for RunGrpc {
         let valid_results = cache_source(&request)?.map(ResultReuse::ValidResults);
         let submit = move |runs: &dyn RunService| {
             let mut request = submission_blobs::resolve(runs, request)?;
-            let transferred = request.transferred.take().map(TransferredSteps::try_from);
-            let transferred = transferred.transpose().map_err(malformed_error)?;
+            let transferred = request
+                .transferred
+                .take()
+                .map(TransferredSteps::try_from)
+                .transpose()
+                .map_err(malformed_error)?;
             let reuse = valid_results.or(transferred.map(ResultReuse::Transferred));
             let submission = validate_submission(request, submitter, &evaluator)?;
             let StartedRun {
@@ -300,11 +304,9 @@ impl run_service_server::RunService for RunGrpc {
                 .map_err(|error| to_status(&error))?;
             let attempt = (message.path.clone(), message.attempt);
             let sent = offsets.entry(attempt).or_insert(from);
-            *sent += if message.is_metrics {
-                0
-            } else {
-                message.data.len() as u64
-            };
+            if !message.is_metrics {
+                *sent += message.data.len() as u64;
+            }
             message.next_offset = *sent;
             if message.end.is_some() {
                 offsets.remove(&(message.path.clone(), message.attempt));
@@ -329,7 +331,7 @@ impl run_service_server::RunService for RunGrpc {
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
 
-        // A list of runs repeats the reason of each.
+        // Reasons are limited because a list of runs includes the reason of every run.
         if request.reason.len() > RUN_CONTEXT_NAME_BYTES_MAX {
             let message = format!(
                 "the reason is longer than the limit of {RUN_CONTEXT_NAME_BYTES_MAX} bytes"
@@ -501,58 +503,9 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
-        let retry = move |runs: &dyn RunService| {
-            let v1::RetryRunRequest {
-                request_id,
-                steps,
-                current,
-                keep_successful,
-                ..
-            } = request;
-            let source = match current {
-                Some(current) => {
-                    let current = submission_blobs::resolve(runs, current)?;
-                    let current = v1::SubmitRunRequest {
-                        request_id,
-                        ..current
-                    };
-                    RetrySource::Current(Box::new(validate_submission(
-                        current,
-                        submitter.clone(),
-                        &evaluator,
-                    )?))
-                }
-                None if request.latest => RetrySource::Latest(None),
-                None if request.original => RetrySource::Original,
-                None => RetrySource::Recorded,
-            };
-
-            let steps = steps
-                .iter()
-                .map(|step| parse_step_path(step))
-                .collect::<Result<_, _>>()?;
-            let selection = RetrySelection::new(steps, request.all_failed);
-            let mark = request.mark_succeeded.map(parse_mark).transpose()?;
-            let submitter = Some(submitter);
-            let retry = RetryRequest {
-                request: id,
-                run,
-                selection,
-                mark,
-                source,
-                keep_successful,
-                submitter,
-            };
-            if request.dry_run {
-                return Ok(v1::RetryRunResponse {
-                    plan: Some(runs.plan_retry(retry)?),
-                    warnings: vec![],
-                });
-            }
-            let StartedRun { plan, warnings, .. } = runs.retry(retry, StartMode::Detached)?;
-            Ok(v1::RetryRunResponse { plan, warnings })
-        };
-        self.blocking(retry).await.map(Response::new)
+        self.blocking(move |runs| serve_retry(runs, request, id, run, submitter, &evaluator))
+            .await
+            .map(Response::new)
     }
 
     async fn plan_run(
@@ -599,11 +552,8 @@ impl run_service_server::RunService for RunGrpc {
             } = request;
             let code = match changes {
                 Some(changes) => {
-                    let changes = submission_blobs::resolve(runs, changes)?;
-                    let changes = v1::SubmitRunRequest {
-                        request_id,
-                        ..changes
-                    };
+                    let mut changes = submission_blobs::resolve(runs, changes)?;
+                    changes.request_id = request_id;
                     let submission =
                         Box::new(validate_submission(changes, submitter.clone(), &evaluator)?);
                     ReproducedCode::Changed {
@@ -673,7 +623,61 @@ impl run_service_server::RunService for RunGrpc {
     }
 }
 
-/// The requests of a local run or a local web UI have no namespace.
+/// Retries a run, or only plans the retry if the request is a dry run. Blocks.
+fn serve_retry(
+    runs: &dyn RunService,
+    request: v1::RetryRunRequest,
+    id: RequestId,
+    run: RunId,
+    submitter: Submitter,
+    evaluator: &Evaluator,
+) -> Result<v1::RetryRunResponse, Error> {
+    let v1::RetryRunRequest {
+        request_id,
+        steps,
+        current,
+        keep_successful,
+        ..
+    } = request;
+    let source = match current {
+        Some(current) => {
+            let mut current = submission_blobs::resolve(runs, current)?;
+            current.request_id = request_id;
+            let submission = validate_submission(current, submitter.clone(), evaluator)?;
+            RetrySource::Current(Box::new(submission))
+        }
+        None if request.latest => RetrySource::Latest(None),
+        None if request.original => RetrySource::Original,
+        None => RetrySource::Recorded,
+    };
+
+    let steps = steps
+        .iter()
+        .map(|step| parse_step_path(step))
+        .collect::<Result<_, _>>()?;
+    let selection = RetrySelection::new(steps, request.all_failed);
+    let mark = request.mark_succeeded.map(parse_mark).transpose()?;
+    let submitter = Some(submitter);
+    let retry = RetryRequest {
+        request: id,
+        run,
+        selection,
+        mark,
+        source,
+        keep_successful,
+        submitter,
+    };
+    if request.dry_run {
+        return Ok(v1::RetryRunResponse {
+            plan: Some(runs.plan_retry(retry)?),
+            warnings: vec![],
+        });
+    }
+    let StartedRun { plan, warnings, .. } = runs.retry(retry, StartMode::Detached)?;
+    Ok(v1::RetryRunResponse { plan, warnings })
+}
+
+/// The evaluator of the request's namespace. Local runs and local web UIs use the default one.
 fn evaluator_for<T>(request: &Request<T>) -> Evaluator {
     Evaluator::for_request(
         &request

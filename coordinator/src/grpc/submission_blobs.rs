@@ -25,8 +25,10 @@ pub(super) fn resolve(
     if request.blob.is_empty() {
         return Ok(request);
     }
-    let digest = request.blob[..].try_into().map(Digest);
-    let digest = digest.map_err(|_| malformed_error(MalformedMessage("blob")))?;
+    let digest = request.blob[..]
+        .try_into()
+        .map(Digest)
+        .map_err(|_| malformed_error(MalformedMessage("blob")))?;
     let has_content = !request.graph.is_empty()
         || !request.pipeline.is_empty()
         || !request.parameters.is_empty()

@@ -106,22 +106,22 @@ impl WorkerService for WorkerGrpc {
             .logs
             .horizon()
             .map(|time| timestamp(minus_max_skew(time)));
-        let removal = next.map_or_else(v1::Removal::default, |(sequence, tombstone)| {
-            if !caller.reaches(&tombstone.namespace) {
-                return v1::Removal {
-                    sequence,
-                    ..<_>::default()
-                };
-            }
-            v1::Removal {
+        let removal = match next {
+            None => v1::Removal::default(),
+            // The worker gets only the number, so that it can skip another namespace's removal.
+            Some((sequence, tombstone)) if !caller.reaches(&tombstone.namespace) => v1::Removal {
+                sequence,
+                ..<_>::default()
+            },
+            Some((sequence, tombstone)) => v1::Removal {
                 sequence,
                 namespace: tombstone.namespace.to_field(),
                 fences: tombstone.attempts.iter().map(|fence| fence.0).collect(),
                 digests: digest_bytes(tombstone.blobs),
                 earliest_output_time: Some(timestamp(tombstone.since)),
                 output_cutoff_time: None,
-            }
-        });
+            },
+        };
         Ok(Response::new(v1::Removal {
             output_cutoff_time: horizon,
             ..removal
@@ -153,17 +153,9 @@ async fn receive_logs(
         return Ok(());
     };
     let worker = authorized_worker_id(caller, &first.worker_id)?;
-    let stored = |segments: Vec<(u32, u64)>| v1::StoreLogsResponse {
-        segments: segments
-            .into_iter()
-            .map(|(segment, length)| v1::StoredSegment { segment, length })
-            .collect(),
-        has_removals: false,
-    };
-
     let mut tombstone_changes = logs.tombstones.subscribe();
     let existing = blocking(logs, move |logs| logs.segment_lengths(worker)).await?;
-    if responses.send(Ok(stored(existing))).await.is_err() {
+    if responses.send(Ok(acknowledgement(existing))).await.is_err() {
         return Ok(());
     }
 
@@ -197,11 +189,22 @@ async fn receive_logs(
         })
         .await?;
         if responses
-            .send(Ok(stored(vec![(segment, length)])))
+            .send(Ok(acknowledgement(vec![(segment, length)])))
             .await
             .is_err()
         {
             return Ok(());
         }
+    }
+}
+
+/// Tells a worker the stored length of each of these segments.
+fn acknowledgement(segments: Vec<(u32, u64)>) -> v1::StoreLogsResponse {
+    v1::StoreLogsResponse {
+        segments: segments
+            .into_iter()
+            .map(|(segment, length)| v1::StoredSegment { segment, length })
+            .collect(),
+        has_removals: false,
     }
 }

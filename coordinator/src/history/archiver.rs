@@ -32,23 +32,9 @@ impl Archiver {
         for _ in 0..THREADS {
             let history = archiver.history.clone();
             let on_archived = on_archived.clone();
-            let work = move || {
-                while let Some(mut batch) = history.backlog().take() {
-                    if let Err(error) =
-                        isolated(|| archive_batch(&history, &on_archived, &mut batch))
-                    {
-                        tracing::error!(
-                            runs = batch.len(),
-                            "cannot archive runs, will retry: {error}"
-                        );
-                    }
-                    history.backlog().finish(batch);
-                }
-            };
-
             std::thread::Builder::new()
                 .name("archiver".to_owned())
-                .spawn(work)?;
+                .spawn(move || serve(&history, &on_archived))?;
         }
         Ok(archiver)
     }
@@ -61,6 +47,19 @@ impl Archiver {
 impl Drop for Archiver {
     fn drop(&mut self) {
         self.history.backlog().close();
+    }
+}
+
+/// Archives batches until the backlog is closed.
+fn serve(history: &ClusterHistory, on_archived: &dyn Fn(&RunRecord)) {
+    while let Some(mut batch) = history.backlog().take() {
+        if let Err(error) = isolated(|| archive_batch(history, on_archived, &mut batch)) {
+            tracing::error!(
+                runs = batch.len(),
+                "cannot archive runs, will retry: {error}"
+            );
+        }
+        history.backlog().finish(batch);
     }
 }
 
@@ -84,7 +83,9 @@ fn archive_batch(
         if *progress == Progress::Written && driver.cluster().is_held(*run) {
             *progress = Progress::Held;
         }
-        leaving.extend((*progress == Progress::Written).then_some(*run));
+        if *progress == Progress::Written {
+            leaving.push(*run);
+        }
     }
 
     if !leaving.is_empty() && history.commit(leaving.clone()).is_err() {
@@ -106,10 +107,11 @@ fn write_batch(
     on_archived: &dyn Fn(&RunRecord),
     batch: &mut Batch,
 ) -> Result<(), Error> {
-    let unwritten = batch
+    let unwritten: Vec<RunNo> = batch
         .iter()
-        .filter(|(_, progress)| **progress == Progress::Unwritten);
-    let unwritten: Vec<RunNo> = unwritten.map(|(run, _)| *run).collect();
+        .filter(|(_, progress)| **progress == Progress::Unwritten)
+        .map(|(run, _)| *run)
+        .collect();
     let numbers = unwritten.clone();
     let (ids, position) = history.driver().read(move |state| {
         let runs = numbers.into_iter().filter_map(|run| state.run(run));
@@ -123,7 +125,9 @@ fn write_batch(
     while runs.peek().is_some() {
         let mut writer = history.writer()?;
         let mut added = Vec::new();
-        while let Some(run) = runs.next_if(|_| writer.bytes() < SEGMENT_BYTES) {
+        while writer.bytes() < SEGMENT_BYTES
+            && let Some(run) = runs.next()
+        {
             // A new term may report runs that have already left the state.
             let Some(view) = state.run(run) else {
                 batch.insert(run, Progress::Done);

@@ -106,16 +106,14 @@ impl Backlog {
                 return Some(batch);
             }
 
-            queue = match queue
-                .due
-                .first()
-                .map(|(due, _)| due.saturating_duration_since(now))
-            {
-                Some(wait) => {
-                    self.has_work
+            queue = match queue.due.first() {
+                Some((due, _)) => {
+                    let wait = due.saturating_duration_since(now);
+                    let (queue, _) = self
+                        .has_work
                         .wait_timeout(queue, wait)
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .0
+                        .unwrap_or_else(PoisonError::into_inner);
+                    queue
                 }
                 None => self
                     .has_work

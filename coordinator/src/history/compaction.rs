@@ -19,29 +19,36 @@ const SOURCES_MAX: usize = 256;
 /// The small segments to merge next; empty if there are too few.
 fn plan_merge<'a>(segments: impl Iterator<Item = &'a StoredSegment> + Clone) -> Vec<StoredSegment> {
     let mut smallest = 0;
-    for largest in [
+    let size_classes = [
         SEGMENT_BYTES / FAN_IN / FAN_IN,
         SEGMENT_BYTES / FAN_IN,
         SEGMENT_BYTES,
-    ] {
-        let sizes = std::mem::replace(&mut smallest, largest)..largest;
+    ];
+    for largest in size_classes {
+        let sizes = smallest..largest;
+        smallest = largest;
         let similar = segments
             .clone()
             .filter(|segment| sizes.contains(&segment.bytes));
         if similar.clone().count() as u64 >= FAN_IN {
-            let mut bytes = 0;
-            let is_needed = |segment: &&StoredSegment| {
-                bytes += segment.bytes;
-                bytes - segment.bytes < SEGMENT_BYTES
-            };
-            return similar
-                .take(SOURCES_MAX)
-                .take_while(is_needed)
-                .cloned()
-                .collect();
+            return take_until_full(similar);
         }
     }
     Vec::new()
+}
+
+/// The first segments that together fill a merged segment.
+fn take_until_full<'a>(segments: impl Iterator<Item = &'a StoredSegment>) -> Vec<StoredSegment> {
+    let mut sources = Vec::new();
+    let mut bytes = 0;
+    for segment in segments.take(SOURCES_MAX) {
+        if bytes >= SEGMENT_BYTES {
+            break;
+        }
+        bytes += segment.bytes;
+        sources.push(segment.clone());
+    }
+    sources
 }
 
 impl ClusterHistory {
@@ -56,10 +63,10 @@ impl ClusterHistory {
             None => plan_merge(self.index().segments()?.difference(&damaged)),
         };
         if sources.is_empty() {
-            Ok(false)
-        } else {
-            rewriter.rewrite(&sources, None).map(|()| true)
+            return Ok(false);
         }
+        rewriter.rewrite(&sources, None)?;
+        Ok(true)
     }
 
     /// Deletes the bytes of some removed runs from the store and the cache.
@@ -79,7 +86,7 @@ impl ClusterHistory {
 
     /// Forgets the runs that were removed before a time, whose ids are then free.
     pub fn forget_removals(&self, before: WallTime) -> Result<(), Error> {
-        // Otherwise such a run would come back.
+        // Drop the archives first: without its removal entry, an archived run would reappear.
         self.rewrite_each(None, || self.index().segments_with_removed_runs())?;
         self.rewrite_each(Some(before), || {
             self.index().segments_with_removals_before(before)
@@ -170,9 +177,11 @@ impl<'a> Rewriter<'a> {
             .max()
             .unwrap_or_default();
         history.drop_and_add(sources, history.upload(writer, position)?)?;
-        store
-            .delete(sources)
-            .inspect_err(|_| *self.undeleted = sources.to_vec())
+        let deleted = store.delete(sources);
+        if deleted.is_err() {
+            *self.undeleted = sources.to_vec();
+        }
+        deleted
     }
 }
 

@@ -32,7 +32,7 @@ impl DamagedSegments {
         self.findings().entry(segment.clone()).or_insert(finding);
     }
 
-    /// Includes those that are only suspected.
+    /// The segments that are known or suspected to be damaged.
     pub fn segments(&self) -> BTreeSet<StoredSegment> {
         self.findings().keys().cloned().collect()
     }
@@ -64,12 +64,8 @@ impl DamagedSegments {
                         message: Some(message.clone()),
                         next_verification,
                     };
-                    if self
-                        .findings()
-                        .insert(segment, finding)
-                        .and_then(|previous| previous.message)
-                        .is_none()
-                    {
+                    let previous = self.findings().insert(segment, finding);
+                    if previous.is_none_or(|previous| previous.message.is_none()) {
                         tracing::error!("a finished run cannot be read: {message}");
                     }
                 }

@@ -177,7 +177,9 @@ impl ClusterHistory {
     /// Whether the store has no finished run. Fails if some of it cannot be read.
     pub fn is_empty(&self) -> Result<bool, Error> {
         self.refresh()?;
-        self.health_error().map_or(Ok(()), Err)?;
+        if let Some(error) = self.health_error() {
+            return Err(error);
+        }
         Ok(self
             .index()
             .runs()
@@ -197,9 +199,12 @@ impl ClusterHistory {
                 last_suffix: clock::wall().0.unsigned_abs() / 1_000,
             });
         }
-        // A corrupt index is repaired by the next round.
-        let lookup = || self.index().lookup(run, is_generated);
-        lookup().or_else(|_| self.refresh().and_then(|()| lookup()))
+        if let Ok(lookup) = self.index().lookup(run, is_generated) {
+            return Ok(lookup);
+        }
+        // The index may be corrupt, which the next round repairs.
+        self.refresh()?;
+        self.index().lookup(run, is_generated)
     }
 
     fn is_current(&self) -> Result<bool, Error> {
@@ -210,10 +215,12 @@ impl ClusterHistory {
                 .position()
                 .is_ok_and(|indexed| indexed >= position)
         };
-        Ok(is_current() || {
-            let _own_commit = self.lock_commits();
-            is_current()
-        })
+        if is_current() {
+            return Ok(true);
+        }
+        // A commit of this coordinator may be about to advance the index, so wait for it.
+        let _own_commit = self.lock_commits();
+        Ok(is_current())
     }
 
     /// Removes all archived generations of runs. The first entry carries `details` to the other
@@ -224,7 +231,9 @@ impl ClusterHistory {
         let mut runs = runs.iter().peekable();
         while runs.peek().is_some() {
             let mut writer = self.writer()?;
-            while let Some(run) = runs.next_if(|_| writer.bytes() < SEGMENT_BYTES) {
+            while writer.bytes() < SEGMENT_BYTES
+                && let Some(run) = runs.next()
+            {
                 let generation = self.index().last_generation(run)?.unwrap_or(0);
                 writer.add(run, generation, kind.clone(), std::mem::take(&mut details))?;
             }
@@ -303,7 +312,7 @@ impl ClusterHistory {
         }
         let segment = writer.finish()?;
         let stored = self.store().upload(&segment, position)?;
-        // The runs that have just ended are those that people look at.
+        // Cache the new segment, since runs that have just ended are read most often.
         if segment.bytes <= 2 * SEGMENT_BYTES {
             let bytes = std::fs::read(segment.file.path()).unwrap_or_default();
             self.0.cache.insert_from(&stored, 0, &bytes);
@@ -383,8 +392,8 @@ impl RunHistory for ClusterHistory {
             allowance::before_loading(part.end.saturating_sub(part.start))?;
             history.read(&key, &location, part)
         });
-        let packed = PackedArchive::open(name, bytes, read);
-        let mut packed = packed.map_err(|error| self.suspect_if_damaged(&segment, error))?;
+        let mut packed = PackedArchive::open(name, bytes, read)
+            .map_err(|error| self.suspect_if_damaged(&segment, error))?;
         let history = self.clone();
         packed.on_damage = Box::new(move || history.0.damaged.suspect(&segment));
         let archive = Archive::packed(packed)?;
@@ -392,18 +401,18 @@ impl RunHistory for ClusterHistory {
     }
 
     fn bytes_of(&self, run: &RunId) -> Result<u64, Error> {
-        let bytes = |generation| {
+        let mut bytes = 0;
+        for generation in self.generations(run)? {
             let key = BodyKey {
                 run: run.clone(),
                 generation,
                 part: BodyKind::Archive,
             };
-            Ok(self
-                .index()
-                .locate(&key)?
-                .map_or(0, |location| location.range.end - location.range.start))
-        };
-        self.generations(run)?.into_iter().map(bytes).sum()
+            if let Some(location) = self.index().locate(&key)? {
+                bytes += location.range.end - location.range.start;
+            }
+        }
+        Ok(bytes)
     }
 
     fn indexed(&self) -> Result<IndexedHistory, Error> {

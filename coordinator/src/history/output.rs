@@ -47,8 +47,11 @@ pub(super) fn locations(
     for entry in entries {
         unfold::<Error>(entry?, &mut |entry| {
             if let RunLogEntry::Node(node) = entry {
-                let logs = node.attempts.iter().filter_map(|attempt| attempt.log);
-                let logs = logs.filter(|log| log.length > 0 || log.is_truncated());
+                let logs = node
+                    .attempts
+                    .iter()
+                    .filter_map(|attempt| attempt.log)
+                    .filter(|log| log.length > 0 || log.is_truncated());
                 locations.extend(logs.map(|log| (log.fence, log)));
             }
             Ok(())
@@ -87,11 +90,15 @@ pub(super) fn add(
         if is_added {
             fences = Some(fences.map_or(fence, |range| *range.start())..=fence);
         }
-        if let Some(full) = fences.take_if(|_| !is_added || bytes.len() >= ENTRY_BYTES) {
+        // An entry covers a range of fences, so it must end before an attempt that it lacks.
+        let ends_entry = !is_added || bytes.len() >= ENTRY_BYTES;
+        if ends_entry && let Some(full) = fences.take() {
             add_entry(full, std::mem::take(&mut bytes))?;
         }
     }
-    fences.map_or(Ok(()), |last| add_entry(last, bytes))?;
+    if let Some(last) = fences {
+        add_entry(last, bytes)?;
+    }
     Ok(is_complete)
 }
 
@@ -123,8 +130,15 @@ fn has_fence(key: &BodyKey, fence: Fence) -> bool {
 /// Adds the output that archives lack, as it arrives.
 #[derive(Default)]
 pub(super) struct OutputCompleter {
-    /// When to look at each generation again, and the wait after that.
-    backoffs: HashMap<(RunId, u32), (Instant, Duration)>,
+    /// By run and generation.
+    backoffs: HashMap<(RunId, u32), Backoff>,
+}
+
+struct Backoff {
+    /// When to look for the missing output again.
+    due: Instant,
+    /// The wait after that.
+    delay: Duration,
 }
 
 impl OutputCompleter {
@@ -135,11 +149,17 @@ impl OutputCompleter {
             .lacking_output(clock::wall().minus(OUTPUT_GRACE_PERIOD))?;
         self.backoffs.retain(|key, _| lacking.contains_key(key));
         let now = Instant::now();
-        let due = lacking.into_keys().filter(|key| {
-            !history.driver().is_quarantined(&key.0)
-                && self.backoffs.get(key).is_none_or(|(due, _)| *due <= now)
-        });
-        let due = Vec::from_iter(due);
+        let mut due = Vec::new();
+        for key in lacking.into_keys() {
+            let (run, _) = &key;
+            let is_due = self
+                .backoffs
+                .get(&key)
+                .is_none_or(|backoff| backoff.due <= now);
+            if is_due && !history.driver().is_quarantined(run) {
+                due.push(key);
+            }
+        }
         if due.is_empty() {
             return Ok(());
         }
@@ -147,8 +167,12 @@ impl OutputCompleter {
         let mut writer = history.writer()?;
         for key in due {
             let (run, generation) = key.clone();
-            let backoff = self.backoffs.entry(key).or_insert((now, BACKOFF_INITIAL));
-            *backoff = (now + backoff.1, BACKOFF_MAX.min(backoff.1 * 2));
+            let backoff = self.backoffs.entry(key).or_insert(Backoff {
+                due: now,
+                delay: BACKOFF_INITIAL,
+            });
+            backoff.due = now + backoff.delay;
+            backoff.delay = BACKOFF_MAX.min(backoff.delay * 2);
             let added = isolated(|| {
                 let archive = history.open(&run, generation)?;
                 let locations = locations(archive.entries())?;
@@ -196,7 +220,11 @@ impl LogReader for RunOutputReader {
     ) -> Result<(), Error> {
         let logs = self.history.logs();
         let mut wants_more = true;
-        let visit = &mut |text: LogText<&[u8]>| wants_more = wants_more && consume(text);
+        let visit = &mut |text: LogText<&[u8]>| {
+            if wants_more {
+                wants_more = consume(text);
+            }
+        };
         if logs.read_if_available(location, visit)? {
             return Ok(());
         }
@@ -207,10 +235,10 @@ impl LogReader for RunOutputReader {
         let first = entry
             .chunks
             .partition_point(|(fence, _)| *fence < location.fence);
-        for (_, range) in entry.chunks[first..]
-            .iter()
-            .take_while(|(fence, _)| *fence == location.fence)
-        {
+        for (fence, range) in &entry.chunks[first..] {
+            if *fence != location.fence {
+                break;
+            }
             let opened = chunk::open_first(&entry.bytes[range.clone()]);
             let (_, records, _) = opened.map_err(|error| self.damaged(&entry.key, &error))?;
             for record in records {
@@ -250,8 +278,9 @@ impl RunOutputReader {
     fn entry_with(&self, fence: Fence) -> Result<Option<Arc<OutputEntry>>, Error> {
         let stored = self
             .stored
-            .get_or_init(|| self.history.index().output_of(&self.run));
-        let stored = stored.as_ref().map_err(Error::clone)?;
+            .get_or_init(|| self.history.index().output_of(&self.run))
+            .as_ref()
+            .map_err(Error::clone)?;
         let Some(key) = stored.iter().find(|key| has_fence(key, fence)) else {
             return Ok(None);
         };

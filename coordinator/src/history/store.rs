@@ -80,14 +80,14 @@ impl SegmentStore {
             name,
             bytes: segment.bytes,
         };
-        self.upload_as(&stored, segment.file.path())
-            .map(|()| stored)
+        self.upload_as(&stored, segment.file.path())?;
+        Ok(stored)
     }
 
     fn upload_as(&self, segment: &StoredSegment, path: &Path) -> Result<(), Error> {
         self.runtime
             .block_on(self.store.put_files(&[(key(segment), path.to_owned())]))?;
-        // The only other copy is deleted next, and some stores expose partial objects.
+        // Read it back: some stores expose partial objects, and the only other copy goes next.
         self.contents(segment).map(drop)
     }
 
@@ -133,9 +133,10 @@ impl SegmentStore {
     /// Reads a whole segment, and checks every entry.
     pub fn verify(&self, segment: &StoredSegment) -> Result<(), Error> {
         let read = self.sequential_reader(segment);
-        self.contents(segment)?
-            .iter()
-            .try_for_each(|entry| read_verified(entry, &read, |_| Ok(())))
+        for entry in &self.contents(segment)? {
+            read_verified(entry, &read, |_| Ok(()))?;
+        }
+        Ok(())
     }
 
     /// The contents of a few segments, in their order.
@@ -171,10 +172,9 @@ impl SegmentStore {
 /// None for an object that is not a segment.
 pub fn position_of(segment: &StoredSegment) -> Option<HistoryPosition> {
     let (position, random) = segment.name.split_once('-')?;
-    u128::from_str_radix(random, 16)
-        .ok()
-        .and(position.parse().ok())
-        .map(HistoryPosition)
+    // The random part is parsed only to validate the name.
+    u128::from_str_radix(random, 16).ok()?;
+    position.parse().ok().map(HistoryPosition)
 }
 
 fn key(segment: &StoredSegment) -> String {

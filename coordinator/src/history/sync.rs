@@ -17,7 +17,8 @@ use super::{ClusterHistory, Shared};
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A round starts again if a segment is merged while it is being read.
 const ATTEMPTS_MAX: u32 = 5;
-/// A round is a rebuild if it adds this much, and more than the index has. Nobody waits for one.
+/// A round is a rebuild if it adds this much, and more than the index has.
+/// Callers get an error instead of waiting for a rebuild.
 const REBUILD_BYTES: u64 = 64 << 20;
 
 /// The progress of the thread, for those who wait for it.
@@ -31,7 +32,7 @@ pub(super) struct Rounds {
 struct Status {
     started: u64,
     finished: u64,
-    /// Of the last round.
+    /// The error of the last round.
     error: Option<Error>,
     unreadable: Vec<UnreadableArchive>,
     /// The percentage done of a long round.
@@ -83,13 +84,20 @@ impl Rounds {
     /// `damaged` describes the corrupt segments that the index has.
     pub fn health_error(&self, mut damaged: Vec<String>) -> Option<Error> {
         let status = self.status();
+        if let Some(percent) = status.rebuilt {
+            return Some(rebuilding_error(percent));
+        }
+        if let Some(error) = &status.error {
+            return Some(error.clone());
+        }
+
         damaged.extend(
             status
                 .unreadable
                 .iter()
                 .map(|segment| segment.message.clone()),
         );
-        let unreadable = damaged.first().map(|first| {
+        damaged.first().map(|first| {
             let count = format_count(damaged.len() as u64, "object");
             Error::new(
                 Code::Damaged,
@@ -99,12 +107,7 @@ impl Rounds {
             .with_help(
                 "restore the object from an earlier version, or delete it to give up its runs",
             )
-        });
-        status
-            .rebuilt
-            .map(rebuilding_error)
-            .or(status.error.clone())
-            .or(unreadable)
+        })
     }
 
     pub fn unreadable(&self) -> Vec<UnreadableArchive> {
@@ -113,12 +116,9 @@ impl Rounds {
 
     fn report_progress(&self, done: u64, total: u64) {
         // Reading the segments is about half of the work. Some are read twice.
-        if self
-            .status()
-            .rebuilt
-            .replace((done * 50 / total).min(99))
-            .is_none()
-        {
+        let percent = (done * 50 / total).min(99);
+        let previous = self.status().rebuilt.replace(percent);
+        if previous.is_none() {
             tracing::info!(bytes = total, "rebuilding the index of finished runs");
             self.finished.notify_all();
         }
@@ -131,11 +131,10 @@ impl Rounds {
         let mut status = self.status();
         match &result {
             Ok(unreadable) => {
-                for segment in unreadable
-                    .iter()
-                    .filter(|segment| !status.unreadable.contains(segment))
-                {
-                    tracing::error!("some finished runs cannot be read: {}", segment.message);
+                for segment in unreadable {
+                    if !status.unreadable.contains(segment) {
+                        tracing::error!("some finished runs cannot be read: {}", segment.message);
+                    }
                 }
                 if status.rebuilt.is_some() {
                     let seconds = started_at.elapsed().as_secs();
@@ -216,7 +215,10 @@ fn sync(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Error> {
             Err(error) if error.code == Code::Busy && attempt < ATTEMPTS_MAX => attempt += 1,
             Err(error) => return Err(error),
             Ok(_) if history.index().is_corrupt() && attempt < ATTEMPTS_MAX => attempt += 1,
-            Ok(unreadable) => return history.index().set_complete(position).map(|()| unreadable),
+            Ok(unreadable) => {
+                history.index().set_complete(position)?;
+                return Ok(unreadable);
+            }
         }
     }
 }
@@ -271,9 +273,9 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
         replaced?;
         index.update(&dropped, [])?;
     } else if dropped.is_empty() {
-        added
-            .chunks(CONCURRENCY)
-            .try_for_each(|segments| index.update(&[], fetch(segments)))?;
+        for segments in added.chunks(CONCURRENCY) {
+            index.update(&[], fetch(segments))?;
+        }
     } else {
         index.update(&dropped, added.chunks(CONCURRENCY).flat_map(fetch))?;
     }

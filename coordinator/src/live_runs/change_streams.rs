@@ -66,18 +66,19 @@ pub fn watch_after(
         &allowance::after_loading,
     )?;
     let work = move || {
-        if replayed
-            .into_iter()
-            .all(|change| watcher.send(RunChange::Step(change)))
-        {
-            watcher.run_unless_ended(end, &events);
+        for change in replayed {
+            if !watcher.send(RunChange::Step(change)) {
+                return;
+            }
         }
+        watcher.run_unless_ended(end, &events);
     };
     spawn_watch(work)?;
     Ok(receiver)
 }
 
-/// A panic ends only this stream. The client would ask the next leader for the same.
+/// Starts a thread whose panic ends only its stream. If the panic ended the process, the client
+/// would repeat its request and crash the next leader too.
 fn spawn_watch(work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
     spawn_thread("watch", move || isolate(work).unwrap_or_default())
 }
@@ -231,8 +232,10 @@ impl Watcher {
         if dropped > 0 && !self.send(RunChange::Missed { count: dropped }) {
             return None;
         }
-        self.send_changes(changed)
-            .then_some(may_have_ended || dropped > 0)
+        if !self.send_changes(changed) {
+            return None;
+        }
+        Some(may_have_ended || dropped > 0)
     }
 
     /// True if the run has ended.
@@ -326,12 +329,13 @@ impl Watcher {
                 .collect::<Vec<_>>()
         });
         let Ok(changes) = changes else { return false };
-        let is_new =
-            |change: &StepChange| change.index == LogIndex(0) || change.index > self.sent_until;
-        changes
-            .into_iter()
-            .filter(is_new)
-            .all(|change| self.send(RunChange::Step(change)))
+        for change in changes {
+            let is_new = change.index == LogIndex(0) || change.index > self.sent_until;
+            if is_new && !self.send(RunChange::Step(change)) {
+                return false;
+            }
+        }
+        true
     }
 
     /// The end of the run, once it has ended.

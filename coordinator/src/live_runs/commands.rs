@@ -36,6 +36,13 @@ use crate::run_records::summary;
 /// How many pending approvals an error message lists.
 const LISTED_APPROVALS_MAX: usize = 5;
 
+/// The generation that an import starts, and the encoded steps that it takes over.
+#[derive(Clone, Copy)]
+struct ImportedSteps<'a> {
+    generation: u32,
+    steps: &'a [u8],
+}
+
 impl LiveRuns {
     /// Finds the pending approval that a response refers to.
     fn find_pending_approval(
@@ -119,7 +126,7 @@ impl LiveRuns {
         generation: u32,
         steps: &[u8],
     ) -> Result<RunId, Error> {
-        self.stage_and_propose(submission, Some((generation, steps)), None)
+        self.stage_and_propose(submission, Some(ImportedSteps { generation, steps }), None)
     }
 
     /// Staged parts are consumed by the first submission that names them. Another client's
@@ -127,7 +134,7 @@ impl LiveRuns {
     fn stage_and_propose(
         &self,
         submission: &Submission,
-        import: Option<(u32, &[u8])>,
+        import: Option<ImportedSteps<'_>>,
         history: Option<&ClusterHistory>,
     ) -> Result<RunId, Error> {
         let mut context = submission.context.clone();
@@ -160,7 +167,7 @@ impl LiveRuns {
             };
             let command = match import {
                 None => Command::Submit(submit),
-                Some((generation, steps)) => {
+                Some(ImportedSteps { generation, steps }) => {
                     let Some(steps) = self.stage_payload(StagedPart::Steps, steps)? else {
                         continue;
                     };
@@ -177,11 +184,13 @@ impl LiveRuns {
                 Reply::Refused(Refusal::NotStaged) => {}
                 Reply::Refused(Refusal::StaleHistory) => {
                     let Some(history) = history else { continue };
-                    let needs_index =
-                        || !submission.is_id_generated || history.rebuild_error().is_none();
-                    history
-                        .catch_up()
-                        .or_else(|error| if needs_index() { Err(error) } else { Ok(()) })?;
+                    if let Err(error) = history.catch_up() {
+                        let needs_index =
+                            !submission.is_id_generated || history.rebuild_error().is_none();
+                        if needs_index {
+                            return Err(error);
+                        }
+                    }
                 }
                 reply => {
                     check_reply(reply)?;
@@ -204,10 +213,10 @@ impl LiveRuns {
         launch: &RunLaunch,
         history: Option<&ClusterHistory>,
     ) -> Result<RunId, Error> {
-        let import = launch
-            .import
-            .as_ref()
-            .map(|import| (import.generation, &*import.steps));
+        let import = launch.import.as_ref().map(|import| ImportedSteps {
+            generation: import.generation,
+            steps: &import.steps,
+        });
         self.stage_and_propose(&launch.submission, import, history)
     }
 
@@ -448,7 +457,10 @@ impl RunAccess for LiveRuns {
             match self.propose_once(approval.decision_command(decision))? {
                 // Somebody else responded first. Another look finds what to report.
                 Reply::Refused(Refusal::NotAwaitingApproval) => {}
-                reply => return check_reply(reply).map(|()| approval.path),
+                reply => {
+                    check_reply(reply)?;
+                    return Ok(approval.path);
+                }
             }
         }
         Err(leader_changed_error())
@@ -526,19 +538,15 @@ fn approval_mismatch_error(
         (None, all) => format!("{} steps of {run} are waiting for approval", all.len()),
     };
 
-    let error = Error::new(Code::NotFound, message);
-    match pending {
-        [] => error.with_help(format!("dagmar why {run}")),
-        pending => pending
-            .iter()
-            .take(LISTED_APPROVALS_MAX)
-            .fold(error, |error, approval| {
-                error.with_help(format!(
-                    "dagmar approve {}",
-                    shell_quote(&format_step_reference(run, &approval.path))
-                ))
-            }),
+    let mut error = Error::new(Code::NotFound, message);
+    if pending.is_empty() {
+        return error.with_help(format!("dagmar why {run}"));
     }
+    for approval in pending.iter().take(LISTED_APPROVALS_MAX) {
+        let step = format_step_reference(run, &approval.path);
+        error = error.with_help(format!("dagmar approve {}", shell_quote(&step)));
+    }
+    error
 }
 
 #[cfg(test)]

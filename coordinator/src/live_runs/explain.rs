@@ -83,7 +83,14 @@ pub fn no_workers_message(has_any_joined: bool) -> String {
 
 /// The steps that no worker can run, one line each.
 pub fn unschedulable_messages(steps: Vec<(Arc<str>, WaitReason)>) -> Vec<String> {
-    let line = |(step, reason)| match reason {
+    steps
+        .into_iter()
+        .map(|(step, reason)| unschedulable_step_message(&format_step_path(&step), reason))
+        .collect()
+}
+
+fn unschedulable_step_message(step: &str, reason: WaitReason) -> String {
+    match reason {
         WaitReason::Unschedulable {
             cpu_millis,
             placement,
@@ -100,11 +107,7 @@ pub fn unschedulable_messages(steps: Vec<(Arc<str>, WaitReason)>) -> Vec<String>
             quota_message(&quota)
         ),
         reason => format!("{step}: {}", reason_message(reason, LogTime::default())),
-    };
-    steps
-        .into_iter()
-        .map(|(step, reason)| line((format_step_path(&step), reason)))
-        .collect()
+    }
 }
 
 /// The warning about a pool that steps of a submission use, and that is not defined.
@@ -273,13 +276,15 @@ fn reason_details(
         }
         WaitReason::Quota(quota) => quota_details(quota),
         WaitReason::MaxRuns { active, ahead, .. } | WaitReason::RunQuota { active, ahead, .. } => {
-            let runs = format_count(*ahead as u64, "queued run");
-            let ahead = (*ahead > 0).then(|| format!("{runs} will start first"));
-            active
+            let mut details: Vec<_> = active
                 .iter()
                 .map(|run| format!("{run} is active"))
-                .chain(ahead)
-                .collect()
+                .collect();
+            if *ahead > 0 {
+                let runs = format_count(*ahead as u64, "queued run");
+                details.push(format!("{runs} will start first"));
+            }
+            details
         }
         _ => Vec::new(),
     }
@@ -290,20 +295,22 @@ fn unschedulable_details(workers: &[(Arc<str>, UnschedulableReason)], now: LogTi
         .iter()
         .map(|(name, obstacle)| format!("{name}: {}", unschedulable_message(obstacle, now)))
         .collect();
-    let lacks_secret = |obstacle: &UnschedulableReason| match obstacle {
-        UnschedulableReason::LabelMismatch { key, .. } => SecretLocation::from_label(key).is_some(),
-        _ => false,
-    };
-
-    // A worker that lacks a secret has already been given instructions.
-    let is_unfixable =
-        |obstacle: &UnschedulableReason| obstacle.is_permanent() && !lacks_secret(obstacle);
     if !workers.is_empty() && workers.iter().all(|(_, obstacle)| is_unfixable(obstacle)) {
         details.push(
             "add a suitable worker, or lower the requirements and start a new run".to_owned(),
         );
     }
     details
+}
+
+/// Whether the step needs another worker. A missing secret does not count, because its message
+/// already says how to add the secret.
+fn is_unfixable(obstacle: &UnschedulableReason) -> bool {
+    let lacks_secret = match obstacle {
+        UnschedulableReason::LabelMismatch { key, .. } => SecretLocation::from_label(key).is_some(),
+        _ => false,
+    };
+    obstacle.is_permanent() && !lacks_secret
 }
 
 /// Like [`reason_message`], for a run whose attempts are no longer running.

@@ -59,12 +59,10 @@ impl InterruptedRuns {
             state.apply(position, batch, &mut applied);
         }
 
-        for fence in state
-            .guarded_leases()
-            .into_iter()
-            .filter(|fence| was_requested(*fence))
-        {
-            running_trials.insert(fence, None);
+        for fence in state.guarded_leases() {
+            if was_requested(fence) {
+                running_trials.insert(fence, None);
+            }
         }
 
         Ok(InterruptedRuns {

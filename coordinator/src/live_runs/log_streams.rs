@@ -92,7 +92,12 @@ struct LogFollower {
 /// A step's path, an attempt number, and the log entry that granted it. The number is not enough: a
 /// lost attempt and its replacement share it. Attempts of earlier generations, whose entries are in
 /// another log, sort first.
-type AttemptKey = (Arc<str>, u32, LogIndex);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct AttemptKey {
+    path: Arc<str>,
+    number: u32,
+    grant_index: LogIndex,
+}
 
 struct OpenAttempt {
     attempt: AttemptRecord,
@@ -124,10 +129,20 @@ enum PollResult {
     Finished,
 }
 
+/// The result of polling all open attempts.
+struct PollSummary {
+    has_new_output: bool,
+    /// Whether the end of an attempt is about to be recorded.
+    is_ending: bool,
+}
+
 impl LogFollower {
     fn run(mut self, events: &Receiver<WatchItem>, mut has_ended: bool) -> Result<(), StreamEnd> {
         loop {
-            let (has_new_output, is_ending) = self.send_output()?;
+            let PollSummary {
+                has_new_output,
+                is_ending,
+            } = self.send_output()?;
             let is_finished = has_ended
                 || (self.has_step_ended && self.open.is_empty())
                 || (!self.query.follow && !is_ending);
@@ -217,8 +232,7 @@ impl LogFollower {
             let number = self.number;
             let changed = self.live.read(move |state| {
                 let view = state.run(number)?;
-                let steps = nodes.iter();
-                let steps = steps.filter_map(|(section, node, indices)| {
+                let steps = nodes.iter().filter_map(|(section, node, indices)| {
                     Some((
                         view.step(*section, *node, indices)?,
                         view.has_frame_ended(*section, indices),
@@ -227,7 +241,7 @@ impl LogFollower {
                 Some(steps.collect::<Vec<_>>())
             })?;
             for (node, has_frame_ended) in changed.ok_or_else(|| no_such_run(&self.run))? {
-                // Frames have no events: the end of a frame shows in that of its last step.
+                // Frames have no events: the event of a frame's last step stands for its end.
                 let path: &str = match node.path.rsplit_once('.') {
                     Some((frame, _)) if has_frame_ended => frame,
                     _ => &node.path,
@@ -252,7 +266,11 @@ impl LogFollower {
 
     fn add(&mut self, node: &NodeRecord) {
         for attempt in logs::selected_attempts(&self.query, node) {
-            let key = (node.path.clone(), attempt.number, attempt.grant_index);
+            let key = AttemptKey {
+                path: node.path.clone(),
+                number: attempt.number,
+                grant_index: attempt.grant_index,
+            };
             if self.finished.contains(&key) {
                 continue;
             }
@@ -276,9 +294,8 @@ impl LogFollower {
         }
     }
 
-    /// Sends new output of all open attempts. Returns whether there was any, and whether the end
-    /// of an attempt is about to be recorded.
-    fn send_output(&mut self) -> Result<(bool, bool), StreamEnd> {
+    /// Sends new output of all open attempts.
+    fn send_output(&mut self) -> Result<PollSummary, StreamEnd> {
         let mut has_new_output = false;
         let mut is_ending = false;
         let mut finished = Vec::new();
@@ -295,7 +312,7 @@ impl LogFollower {
         });
         let mut merge = LogMerger::new(&self.fragments);
         for (key, open) in in_order {
-            let polled = poll_attempt(&self.live, &self.query, &mut merge, &key.0, open);
+            let polled = poll_attempt(&self.live, &self.query, &mut merge, &key.path, open);
             if polled.is_err() {
                 merge.flush();
             }
@@ -314,7 +331,10 @@ impl LogFollower {
             self.open.remove(&key);
             self.finished.insert(key);
         }
-        Ok((has_new_output, is_ending))
+        Ok(PollSummary {
+            has_new_output,
+            is_ending,
+        })
     }
 }
 

@@ -58,18 +58,16 @@ pub struct PeerFacts {
 }
 
 impl Observation {
-    /// Runs the checks that apply. Those about the whole cluster are the leader's.
+    /// Runs the checks that apply. Only the leader runs the checks of the whole cluster.
     pub fn check(&self) -> Vec<CheckResult> {
         let mut results = vec![
             LEADER.with_error(self.cluster.is_none().then(|| self.leader_error())),
             DISK.with_error(self.disk_error.clone()),
             HISTORY.with_error(self.history_error.clone()),
         ];
-        results.extend(
-            self.store_error
-                .clone()
-                .map(|error| STORE.with_error(error)),
-        );
+        if let Some(error) = &self.store_error {
+            results.push(STORE.with_error(error.clone()));
+        }
         if let Some(peers) = &self.peers {
             results.extend([
                 MEMBERSHIP.with_error(peers.membership_error()),
@@ -80,10 +78,9 @@ impl Observation {
             ]);
         }
 
-        results.extend(
-            self.backup_age
-                .map(|age| BACKUP.with_error(backup_error(age))),
-        );
+        if let Some(age) = self.backup_age {
+            results.push(BACKUP.with_error(backup_error(age)));
+        }
         if self.is_leader
             && let Some(cluster) = &self.cluster
         {
@@ -212,25 +209,30 @@ fn backlog_error(backlog: ArchiveBacklog, now: WallTime) -> Option<Error> {
 }
 
 fn workers_error(workers: &[WorkerStatus]) -> Option<Error> {
-    let problems = workers.iter().filter_map(|worker| match &worker.condition {
-        WorkerCondition::Connected | WorkerCondition::Disconnected => None,
-        WorkerCondition::Unhealthy(reason) => Some(format!("{}: {reason}", worker.name)),
-        WorkerCondition::Lost => Some(format!("{}: lost", worker.name)),
-    });
-    let problems: Vec<String> = problems.collect();
+    let problems: Vec<String> = workers
+        .iter()
+        .filter_map(|worker| match &worker.condition {
+            WorkerCondition::Connected | WorkerCondition::Disconnected => None,
+            WorkerCondition::Unhealthy(reason) => Some(format!("{}: {reason}", worker.name)),
+            WorkerCondition::Lost => Some(format!("{}: lost", worker.name)),
+        })
+        .collect();
+    if problems.is_empty() {
+        return None;
+    }
+
     let message = format!(
         "{} lost or unhealthy",
         format_count(problems.len() as u64, "worker")
     );
     let error = Error::new(Code::Unreachable, message)
         .with_help("dagmar worker remove NAME    for a worker that will not return");
-    let is_failed = !problems.is_empty();
-    is_failed.then(|| {
+    Some(
         problems
             .into_iter()
             .take(LISTED_WORKERS_MAX)
-            .fold(error, Error::with_detail)
-    })
+            .fold(error, Error::with_detail),
+    )
 }
 
 #[cfg(test)]

@@ -40,7 +40,13 @@ struct StateSummary {
     pending_notifications: usize,
     pipeline_count: usize,
     /// Empty on a follower.
-    pipelines: Vec<(Namespace, Arc<str>, LatestResults)>,
+    pipelines: Vec<PipelineResults>,
+}
+
+struct PipelineResults {
+    namespace: Namespace,
+    name: Arc<str>,
+    results: LatestResults,
 }
 
 impl StateSummary {
@@ -48,7 +54,11 @@ impl StateSummary {
         let deployed = || {
             state.namespaces().names().flat_map(|namespace| {
                 let all = state.within(namespace).deployments().iter();
-                all.map(|(name, pipeline)| (namespace.clone(), name.clone(), pipeline.results))
+                all.map(|(name, pipeline)| PipelineResults {
+                    namespace: namespace.clone(),
+                    name: name.clone(),
+                    results: pipeline.results,
+                })
             })
         };
 
@@ -158,11 +168,10 @@ fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
 
     // While a disk is being replaced, two members have the same address.
     let mut peers: BTreeMap<String, bool> = BTreeMap::new();
-    for member in members
-        .iter()
-        .filter(|member| Some(member.replica) != roster.map(Roster::local_id))
-    {
-        *peers.entry(member.name()).or_default() |= member.is_reachable;
+    for member in &members {
+        if Some(member.replica) != roster.map(Roster::local_id) {
+            *peers.entry(member.name()).or_default() |= member.is_reachable;
+        }
     }
 
     out.declare(
@@ -253,10 +262,11 @@ fn queue(out: &mut Gauges, demand: &[WorkerDemand]) {
             0 => String::new(),
             amount => amount.to_string(),
         };
-        let named = amounts
+        let named: Vec<_> = amounts
             .iter()
-            .filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name));
-        let named = Vec::from_iter(named.map(|(name, amount)| format!("{name}={amount}")));
+            .filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name))
+            .map(|(name, amount)| format!("{name}={amount}"))
+            .collect();
         let required = Vec::from_iter(requires.iter().map(|(key, value)| format!("{key}={value}")));
         out.sample(
             &[
@@ -355,8 +365,7 @@ fn unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
     for state in WorkerCondition::LABELS {
         let workers = workers
             .iter()
-            .filter(|worker| worker.condition != WorkerCondition::Connected);
-        let workers = workers
+            .filter(|worker| worker.condition != WorkerCondition::Connected)
             .rev()
             .filter(|worker| worker.condition.label() == state);
         let names = workers
@@ -370,41 +379,43 @@ fn unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
 
 fn pipelines(
     out: &mut Gauges,
-    pipelines: &[(Namespace, Arc<str>, LatestResults)],
+    pipelines: &[PipelineResults],
     is_blocked: impl Fn(&Namespace, &str) -> bool,
 ) {
-    let mut gauge =
-        |name, help, value: &dyn Fn(&Namespace, &str, &LatestResults) -> Option<f64>| {
-            out.declare(name, help);
-            for (namespace, pipeline, results) in pipelines {
-                if let Some(value) = value(namespace, pipeline, results) {
-                    out.sample(
-                        &[("namespace", &namespace.to_field()), ("pipeline", pipeline)],
-                        value,
-                    );
-                }
+    let mut gauge = |name, help, value: &dyn Fn(&PipelineResults) -> Option<f64>| {
+        out.declare(name, help);
+        for pipeline in pipelines {
+            if let Some(value) = value(pipeline) {
+                out.sample(
+                    &[
+                        ("namespace", &pipeline.namespace.to_field()),
+                        ("pipeline", &pipeline.name),
+                    ],
+                    value,
+                );
             }
-        };
+        }
+    };
 
     gauge(
         "dagmar_pipeline_last_success_timestamp_seconds",
         "When a run of the deployed pipeline last succeeded",
-        &|_, _, results| Some(timestamp(results.success?.ended)),
+        &|pipeline| Some(timestamp(pipeline.results.success?.ended)),
     );
     gauge(
         "dagmar_pipeline_last_success_duration_seconds",
         "How long that run took, from its submission",
-        &|_, _, results| Some(seconds(results.success?.duration)),
+        &|pipeline| Some(seconds(pipeline.results.success?.duration)),
     );
     gauge(
         "dagmar_pipeline_last_failure_timestamp_seconds",
         "When a run of the deployed pipeline last failed",
-        &|_, _, results| results.failure.map(timestamp),
+        &|pipeline| pipeline.results.failure.map(timestamp),
     );
     gauge(
         "dagmar_pipeline_blocked",
         "1 for each deployed pipeline whose runs the leader cannot start",
-        &|namespace, pipeline, _| is_blocked(namespace, pipeline).then_some(1.0),
+        &|pipeline| is_blocked(&pipeline.namespace, &pipeline.name).then_some(1.0),
     );
 }
 

@@ -62,7 +62,7 @@ pub struct WorkerLog {
 }
 
 impl WorkerLog {
-    /// Followers take note in silence, so that a new leader logs only what is new.
+    /// Logs changed conditions. Followers only record them, so a new leader logs only what is new.
     pub fn update(&mut self, workers: &[WorkerStatus], is_leader: bool) {
         let current = workers
             .iter()

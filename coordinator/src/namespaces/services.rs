@@ -61,7 +61,8 @@ pub struct NamespaceServices {
     _launcher: Launcher,
 }
 
-/// Workers mount a store that is a directory, where steps could read the files of all namespaces.
+/// Closes a `file://` store to other users. Workers mount such a store, so their steps could
+/// otherwise read the files of all namespaces.
 fn close_to_other_users(store_url: &str) -> std::io::Result<()> {
     const OTHERS: u32 = 0o007;
     let Some(directory) = store_url.strip_prefix("file://") else {
@@ -189,5 +190,6 @@ fn segment_store(
         return SegmentStore::local(data_dir, runtime.clone());
     };
     let store = SegmentStore::new(shared.store.clone(), runtime.clone());
-    store.take_over(data_dir).map(|()| store)
+    store.take_over(data_dir)?;
+    Ok(store)
 }

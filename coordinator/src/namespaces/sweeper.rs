@@ -77,7 +77,7 @@ fn serve(
             tracing::warn!("cannot delete the files of a removed namespace; will retry: {error}");
         }
 
-        // A single clock that is ahead would expire everything.
+        // Use the majority's time: a single clock that is ahead would expire everything.
         let now = roster.map_or_else(|| Some(clock::wall()), Roster::quorum_time);
         let horizon = now
             .zip(retention)
@@ -116,10 +116,9 @@ fn serve(
             let horizon = now
                 .minus(OUTPUT_GRACE_PERIOD)
                 .max(horizon.unwrap_or_default());
-            report(
-                "logs",
-                isolated(|| registry.expire_output(horizon).map(|()| 0)),
-            );
+            if let Err(error) = isolated(|| registry.expire_output(horizon)) {
+                tracing::warn!("cannot remove expired logs: {error}");
+            }
             output_schedule.advance();
         }
 

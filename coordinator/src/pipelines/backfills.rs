@@ -210,24 +210,26 @@ fn parse_steps(name: &str, graph: &Graph, steps: &[String]) -> Result<Vec<String
         ));
     }
 
-    let parse = |step: &String| {
+    let mut paths = Vec::new();
+    for step in steps {
         let path = parse_step_path(step)?;
         if path.is_empty() || !graph.may_contain(&path) {
             let root = graph.root();
-            let names = root
+            let names: Vec<&str> = root
                 .nodes()
                 .filter(|node| !root.kind(*node).is_terminal())
-                .take(STEPS_MAX);
-            let names: Vec<&str> = names.map(|node| root.name(node)).collect();
+                .take(STEPS_MAX)
+                .map(|node| root.name(node))
+                .collect();
             return Err(Error::new(
                 Code::NotFound,
                 format!("{name} has no step {}", format_step_path(&path)),
             )
             .with_detail(format!("its steps: {}", names.join(", "))));
         }
-        Ok(path)
-    };
-    steps.iter().map(parse).collect()
+        paths.push(path);
+    }
+    Ok(paths)
 }
 
 pub(super) fn describe(
@@ -236,6 +238,7 @@ pub(super) fn describe(
     backfill: &Backfill,
 ) -> v1::Backfill {
     let plan = &backfill.plan;
+    let (first, last) = plan.keys.clone();
     let state = match backfill.state {
         BackfillState::Running => v1::BackfillState::Running,
         BackfillState::Paused => v1::BackfillState::Paused,
@@ -252,8 +255,8 @@ pub(super) fn describe(
     v1::Backfill {
         id: backfill.id,
         pipeline: name.to_owned(),
-        first: plan.keys.0.clone(),
-        last: plan.keys.1.clone(),
+        first,
+        last,
         state: state.into(),
         filter: filter.into(),
         steps: plan

@@ -141,7 +141,8 @@ impl Pipelines {
         })
     }
 
-    /// The template of the current version. Replacing it is the remedy if it is lost.
+    /// The template of the current version. A lost template is only a warning, because deploying
+    /// again is the way to repair it.
     fn load_replaced(
         &self,
         name: &str,
@@ -347,19 +348,7 @@ fn keep_parameters(
     let Some(old) = old else {
         return Ok(Vec::new());
     };
-    let declares = |graph: &Graph, name: &str| {
-        graph
-            .parameters
-            .iter()
-            .any(|parameter| parameter.name == name)
-    };
-    let is_explicit = |submission: &Submission, name: &str| {
-        submission
-            .context
-            .explicit_parameters
-            .iter()
-            .any(|explicit| explicit == name)
-    };
+
     if let Some(name) = unset
         .iter()
         .find(|name| !is_explicit(old, name) && !declares(graph, name))
@@ -399,7 +388,24 @@ fn keep_parameters(
     Ok(kept)
 }
 
-/// A trigger has nobody to ask for a missing value, and every run has its own logical time.
+fn declares(graph: &Graph, name: &str) -> bool {
+    graph
+        .parameters
+        .iter()
+        .any(|parameter| parameter.name == name)
+}
+
+/// Whether the deployment has set this parameter, instead of leaving its default.
+fn is_explicit(submission: &Submission, name: &str) -> bool {
+    submission
+        .context
+        .explicit_parameters
+        .iter()
+        .any(|explicit| explicit == name)
+}
+
+/// Refuses a template that fixes a partition parameter, which differs for each run, or that lacks a
+/// value which triggered runs need.
 fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
     let settings = &graph.settings;
     if let Some((name, _)) = template.parameters.iter().find(|(name, _)| {

@@ -32,9 +32,10 @@ impl Pipelines {
         &self,
         request: v1::ListPipelinesRequest,
     ) -> Result<v1::ListPipelinesResponse, Error> {
-        let size =
-            Some(request.page_size as usize).filter(|size| (1..PAGE_SIZE_MAX).contains(size));
-        let size = size.unwrap_or(PAGE_SIZE_MAX);
+        let size = match request.page_size as usize {
+            0 => PAGE_SIZE_MAX,
+            size => size.min(PAGE_SIZE_MAX),
+        };
         let mut page: Vec<(Arc<str>, Arc<DeployedPipeline>)> = self.driver.read(move |state| {
             let following = state
                 .deployments()
@@ -75,8 +76,8 @@ impl Pipelines {
 
         // The rest is useful even while the store is unavailable.
         let digest = pipeline.current_version().template;
-        let template = template::load(&self.blobs, digest, name, RequestId::default());
-        let template = template.inspect_err(|error| summary.errors.push(error.message.clone()));
+        let template = template::load(&self.blobs, digest, name, RequestId::default())
+            .inspect_err(|error| summary.errors.push(error.message.clone()));
         let declared = template
             .as_ref()
             .map(|template| settable_parameters(template, &pipeline.settings));
@@ -125,11 +126,12 @@ impl Pipelines {
             template::load(&self.blobs, version.template, name, RequestId::default())
         };
 
-        let right = Some(request.right_version)
-            .filter(|version| *version > 0)
-            .unwrap_or(pipeline.current);
+        let right_version = match request.right_version {
+            0 => pipeline.current,
+            version => version,
+        };
         let left = load(request.left_version)?;
-        let right = load(right)?;
+        let right = load(right_version)?;
         Ok(v1::DiffPipelineVersionsResponse {
             changes: version_diff::between(&self.blobs, &left, &right)?,
             files: dagmar_runs::diff::project_files(&self.blobs, [&left, &right])?,
@@ -215,13 +217,15 @@ impl DeployedPipelines for Pipelines {
 
     fn summaries(&self, names: Vec<String>) -> Result<Vec<v1::PipelineSummary>, Error> {
         let found: Vec<(String, Arc<DeployedPipeline>)> = self.driver.read(move |state| {
-            let find = |name: String| {
-                state
-                    .deployments()
-                    .get(&name)
-                    .map(|pipeline| (name, pipeline.clone()))
-            };
-            names.into_iter().filter_map(find).collect()
+            names
+                .into_iter()
+                .filter_map(|name| {
+                    state
+                        .deployments()
+                        .get(&name)
+                        .map(|pipeline| (name, pipeline.clone()))
+                })
+                .collect()
         })?;
         Ok(found
             .iter()
@@ -235,13 +239,14 @@ impl DeployedPipelines for Pipelines {
     }
 }
 
-/// The start and the end of a partition follow from its key.
+/// The parameters that a user can set. This excludes the start and the end of a partition, which
+/// follow from its key.
 fn settable_parameters(template: &Submission, settings: &PipelineSettings) -> Vec<v1::Parameter> {
-    let derived = settings
+    let derived: Vec<String> = settings
         .partition
         .iter()
-        .flat_map(|partitioning| partitioning.parameter_names().into_iter().skip(1));
-    let derived: Vec<String> = derived.collect();
+        .flat_map(|partitioning| partitioning.parameter_names().into_iter().skip(1))
+        .collect();
     // The graph was verified when it was deployed.
     let mut declared = v1::Graph::decode(&template.graph[..])
         .unwrap_or_default()
@@ -343,11 +348,14 @@ fn recent_partitions(
     calendar: &Calendar<'_>,
     latest: RangeInclusive<PartitionNo>,
 ) -> Vec<PartitionNo> {
-    let others = pipeline.partitions.iter().rev().filter(|(number, row)| {
-        !latest.contains(number)
-            && (row.latest.is_some() || !awaited(pipeline, calendar, **number).is_empty())
-    });
-    let others = others
+    let others = pipeline
+        .partitions
+        .iter()
+        .rev()
+        .filter(|(number, row)| {
+            !latest.contains(number)
+                && (row.latest.is_some() || !awaited(pipeline, calendar, **number).is_empty())
+        })
         .map(|(number, _)| *number)
         .take(RECENT_PARTITIONS as usize);
     let mut recent: Vec<PartitionNo> = numbers(latest.clone()).chain(others).collect();
@@ -362,8 +370,10 @@ fn awaited<'a>(
     calendar: &Calendar<'_>,
     number: PartitionNo,
 ) -> Vec<Condition<'a>> {
-    let row = pipeline.partitions.get(&number);
-    let row = row.filter(|row| row.latest.is_none() && row.met != MetConditions::default());
+    let row = pipeline
+        .partitions
+        .get(&number)
+        .filter(|row| row.latest.is_none() && row.met != MetConditions::default());
     let unmet = row
         .map(|row| row.met.unmet(&pipeline.settings))
         .unwrap_or_default();

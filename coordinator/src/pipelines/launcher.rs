@@ -76,6 +76,12 @@ struct Backoff {
     until: Instant,
 }
 
+/// The result of starting the due runs of one pipeline.
+enum LaunchOutcome<'a> {
+    AllStarted { pipeline: Arc<str> },
+    Failed { launch: &'a Launch, error: Error },
+}
+
 impl LauncherThread {
     fn serve(mut self, woken: &Receiver<()>, stopped: &Receiver<()>) {
         let Ok(events) = self
@@ -136,13 +142,11 @@ impl LauncherThread {
             }
         }
 
-        let has_planned = !commands.is_empty()
-            && self
-                .pipelines
-                .driver
-                .cluster()
-                .propose_all(commands)?
-                .contains(&Reply::Done);
+        let mut has_planned = false;
+        if !commands.is_empty() {
+            let replies = self.pipelines.driver.cluster().propose_all(commands)?;
+            has_planned = replies.contains(&Reply::Done);
+        }
         self.last_time = Some(now);
         Ok(self.launch_all(launches, now)? || has_planned)
     }
@@ -156,16 +160,13 @@ impl LauncherThread {
         });
         let by_pipeline: Vec<&[Launch]> = launches.chunk_by(|a, b| a.name == b.name).collect();
         let pipelines = &*self.pipelines;
-        let failures = in_parallel(&by_pipeline, |launches| {
-            let launch = |launch: &Launch| {
-                Some((
-                    launch.clone(),
-                    isolated(|| pipelines.launch(launch, now)).err()?,
-                ))
-            };
-            (launches[0].name.clone(), launches.iter().find_map(launch))
+        let outcomes = in_parallel(&by_pipeline, |launches| {
+            pipelines.launch_in_order(launches, now)
         });
-        let has_failures = failures.iter().any(|(_, failure)| failure.is_some());
+
+        let has_failures = outcomes
+            .iter()
+            .any(|outcome| matches!(outcome, LaunchOutcome::Failed { .. }));
         let remaining = if has_failures {
             self.pipelines.driver.read(|state| state.launches())?
         } else {
@@ -183,13 +184,15 @@ impl LauncherThread {
         };
 
         let mut has_progressed = false;
-        for (name, failure) in failures {
-            match failure {
-                Some((launch, _)) if !is_due(&launch) => has_progressed = true,
-                Some((launch, error)) => has_progressed |= self.on_failure(launch, &error)?,
-                None => {
-                    self.backoffs.remove(&name);
-                    self.pipelines.launch_errors.remove(&name);
+        for outcome in outcomes {
+            match outcome {
+                LaunchOutcome::Failed { launch, .. } if !is_due(launch) => has_progressed = true,
+                LaunchOutcome::Failed { launch, error } => {
+                    has_progressed |= self.on_failure(launch.clone(), &error)?;
+                }
+                LaunchOutcome::AllStarted { pipeline } => {
+                    self.backoffs.remove(&pipeline);
+                    self.pipelines.launch_errors.remove(&pipeline);
                     has_progressed = true;
                 }
             }
@@ -197,7 +200,7 @@ impl LauncherThread {
         Ok(has_progressed)
     }
 
-    /// Returns whether the launch is out of the way.
+    /// Abandons a failed launch and returns true, or backs off and returns false.
     fn on_failure(&mut self, launch: Launch, error: &Error) -> Result<bool, Error> {
         self.report(&launch.name, error);
         // A run that cannot be retried must not hold up the other partitions. Any other failure
@@ -206,7 +209,8 @@ impl LauncherThread {
             let abandon = PipelineChange::Abandon {
                 ticket: launch.due.ticket,
             };
-            return self.pipelines.change(&launch.name, abandon).map(|_| true);
+            self.pipelines.change(&launch.name, abandon)?;
+            return Ok(true);
         }
 
         let previous = self.backoffs.get(&launch.name);
@@ -229,6 +233,18 @@ impl LauncherThread {
 }
 
 impl Pipelines {
+    /// Starts the due runs of one pipeline, and stops at the first failure.
+    fn launch_in_order<'a>(&self, launches: &'a [Launch], now: WallTime) -> LaunchOutcome<'a> {
+        for launch in launches {
+            if let Err(error) = isolated(|| self.launch(launch, now)) {
+                return LaunchOutcome::Failed { launch, error };
+            }
+        }
+        LaunchOutcome::AllStarted {
+            pipeline: launches[0].name.clone(),
+        }
+    }
+
     fn launch(&self, launch: &Launch, now: WallTime) -> Result<(), Error> {
         let mut submission = template::load(
             &self.blobs,
@@ -285,7 +301,7 @@ fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> 
 
     std::thread::scope(|scope| {
         for _ in 1..items.len().min(THREADS_MAX) {
-            // This thread does the work of one that cannot start.
+            // If a thread cannot start, the calling thread does its share.
             let _ = std::thread::Builder::new()
                 .name("launcher".to_owned())
                 .spawn_scoped(scope, serve);

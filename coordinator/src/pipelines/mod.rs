@@ -96,7 +96,10 @@ impl Pipelines {
         let _ = self.wake.try_send(());
         match reply {
             Reply::Created(number) => Ok(number),
-            reply => check_reply(reply).map(|()| 0),
+            reply => {
+                check_reply(reply)?;
+                Ok(0)
+            }
         }
     }
 }

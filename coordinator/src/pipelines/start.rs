@@ -113,10 +113,9 @@ impl Pipelines {
             run,
             ..
         } = &mut submission;
-        deployment
-            .arguments
-            .keys()
-            .try_for_each(|name| check_known(&graph, parameters, name))?;
+        for name in deployment.arguments.keys() {
+            check_known(&graph, parameters, name)?;
+        }
         *parameters = merge(
             &graph,
             ParameterSources {
@@ -228,7 +227,8 @@ impl ChildStarter for Pipelines {
     }
 }
 
-/// The values are parsed, and one of them may have many names.
+/// Limits the total size of the values before they are parsed. A limit for each value is not
+/// enough, since one large value can be passed under many names.
 fn check_child_parameters(parameters: &[(Arc<str>, Value)]) -> Result<(), Error> {
     let bytes: usize = parameters
         .iter()
@@ -319,17 +319,15 @@ pub(super) fn check_complete(
     values: &[(Arc<str>, Value)],
     may_be_missing: &dyn Fn(&str) -> bool,
 ) -> Result<(), Error> {
-    let mut declared = graph
-        .parameters
-        .iter()
-        .map(|parameter| parameter.name.as_str());
-    let is_missing =
-        |name: &&str| !may_be_missing(name) && !values.iter().any(|(other, _)| **other == **name);
-    declared.find(is_missing).map_or(Ok(()), |name| {
-        Err(Error::new(
-            Code::BadPipeline,
-            format!("missing value for parameter {name}"),
-        )
-        .with_help(format!("pass `-p {name}=…`, or declare a default")))
-    })
+    for parameter in &graph.parameters {
+        let name = parameter.name.as_str();
+        if !may_be_missing(name) && !values.iter().any(|(other, _)| **other == *name) {
+            return Err(Error::new(
+                Code::BadPipeline,
+                format!("missing value for parameter {name}"),
+            )
+            .with_help(format!("pass `-p {name}=…`, or declare a default")));
+        }
+    }
+    Ok(())
 }

@@ -84,7 +84,7 @@ pub(super) fn load(
     name: &str,
     request: RequestId,
 ) -> Result<Submission, Error> {
-    let is_lost = |error: Error| match error.code {
+    let explain_loss = |error: Error| match error.code {
         Code::NotFound | Code::Damaged => Error::new(
             Code::FilesMissing,
             format!("the stored version of {name} is lost"),
@@ -100,7 +100,7 @@ pub(super) fn load(
         tag,
         parameters,
         context,
-    } = template.map_err(is_lost)?;
+    } = template.map_err(explain_loss)?;
     Ok(Submission {
         request,
         run: RunId::new(&format!(
@@ -109,7 +109,7 @@ pub(super) fn load(
         )),
         is_id_generated: true,
         tag,
-        graph: read(blobs, graph).map_err(is_lost)?.into(),
+        graph: read(blobs, graph).map_err(explain_loss)?.into(),
         parameters,
         context,
     })
@@ -192,7 +192,8 @@ pub fn latest_for(
             deployment.pipeline
         )));
     }
-    super::start::check_complete(&graph, parameters, &|_| false).map(|()| submission)
+    super::start::check_complete(&graph, parameters, &|_| false)?;
+    Ok(submission)
 }
 
 #[cfg(test)]

@@ -58,8 +58,9 @@ fn differences<T: PartialEq>(
 
 fn value_changes(prefix: &str, values: [BTreeMap<String, String>; 2]) -> Vec<String> {
     let show = |value: Option<&String>| value.map_or("(none)".to_owned(), |text| sanitize(text));
-    let line = |(name, old, new)| format!("{prefix}{name}: {} -> {}", show(old), show(new));
-    differences(&values).map(line).collect()
+    differences(&values)
+        .map(|(name, old, new)| format!("{prefix}{name}: {} -> {}", show(old), show(new)))
+        .collect()
 }
 
 fn name_changes<T: PartialEq>(kind: &str, values: [BTreeMap<String, T>; 2]) -> Vec<String> {
@@ -69,11 +70,10 @@ fn name_changes<T: PartialEq>(kind: &str, values: [BTreeMap<String, T>; 2]) -> V
         _ => format!("changed {kind} {name}"),
     });
     let mut lines: Vec<String> = all.by_ref().take(LISTED_MAX).collect();
-    lines.extend(
-        Some(all.count())
-            .filter(|more| *more > 0)
-            .map(|more| format!("and {more} more {kind}s")),
-    );
+    let more = all.count();
+    if more > 0 {
+        lines.push(format!("and {more} more {kind}s"));
+    }
     lines
 }
 
@@ -137,10 +137,11 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
         ("deadline", deadline.map(format_span_short)),
         ("notify", Some(rules.collect::<Vec<_>>().join("; "))),
     ];
-    let entries = entries
+    entries
         .into_iter()
-        .filter_map(|(name, value)| Some((name.to_owned(), value?)));
-    entries.filter(|(_, value)| !value.is_empty()).collect()
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+        .filter(|(_, value)| !value.is_empty())
+        .collect()
 }
 
 #[derive(PartialEq)]
@@ -209,18 +210,17 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
 /// A value that a deployment has set differs from an equal default: later deployments keep it.
 fn parameters(submission: &Submission) -> BTreeMap<String, String> {
     let explicit = &submission.context.explicit_parameters;
-    let describe = |(name, value): &(std::sync::Arc<str>, _)| {
+    let mut described = BTreeMap::new();
+    for (name, value) in &submission.parameters {
         let is_default = !explicit
             .iter()
             .any(|explicit_name| **explicit_name == **name)
             && !parameter::is_hidden(name);
         let note = if is_default { " (default)" } else { "" };
-        (
-            name.to_string(),
-            format!("{}{note}", data::identity(value).raw_json()),
-        )
-    };
-    submission.parameters.iter().map(describe).collect()
+        let text = format!("{}{note}", data::identity(value).raw_json());
+        described.insert(name.to_string(), text);
+    }
+    described
 }
 
 fn services(context: &RunContext) -> impl PartialEq {

@@ -76,51 +76,51 @@ impl Backups {
     /// Stores a backup whenever something has changed, for as long as the driver lives.
     pub fn start(self: Arc<Self>) -> io::Result<()> {
         self.cover_until(clock::boot());
-        let work = move || {
-            let mut last = LogIndex(0);
-            let mut interval = BACKUP_INTERVAL;
-            let mut was_healthy = true;
-            loop {
-                std::thread::sleep(interval);
-                let checked_at = clock::boot();
-                if !(self.is_leader)() {
-                    self.cover_until(checked_at);
-                    continue;
-                }
-                let Ok(applied) = self.driver.read(|state| state.last_applied()) else {
-                    return;
-                };
-
-                let started_at = Instant::now();
-                let stored = if applied == last {
-                    Ok(applied)
-                } else {
-                    self.store_one(RETAINED_BACKUPS)
-                };
-
-                match stored {
-                    Ok(index) => {
-                        last = index;
-                        was_healthy = true;
-                        self.cover_until(checked_at);
-                    }
-                    Err(error) => {
-                        if was_healthy {
-                            let cause = error.details.join("; ");
-                            tracing::warn!(cause, "cannot upload the backup, will retry: {error}");
-                        }
-                        was_healthy = false;
-                    }
-                }
-                interval = (started_at.elapsed() * IDLE_TO_WORK_RATIO)
-                    .clamp(BACKUP_INTERVAL, BACKUP_INTERVAL_MAX);
-            }
-        };
-
         std::thread::Builder::new()
             .name("backup".to_owned())
-            .spawn(work)
-            .map(|_| ())
+            .spawn(move || self.serve())?;
+        Ok(())
+    }
+
+    fn serve(&self) {
+        let mut last = LogIndex(0);
+        let mut interval = BACKUP_INTERVAL;
+        let mut was_healthy = true;
+        loop {
+            std::thread::sleep(interval);
+            let checked_at = clock::boot();
+            if !(self.is_leader)() {
+                self.cover_until(checked_at);
+                continue;
+            }
+            let Ok(applied) = self.driver.read(|state| state.last_applied()) else {
+                return;
+            };
+
+            let started_at = Instant::now();
+            let stored = if applied == last {
+                Ok(applied)
+            } else {
+                self.store_one(RETAINED_BACKUPS)
+            };
+
+            match stored {
+                Ok(index) => {
+                    last = index;
+                    was_healthy = true;
+                    self.cover_until(checked_at);
+                }
+                Err(error) => {
+                    if was_healthy {
+                        let cause = error.details.join("; ");
+                        tracing::warn!(cause, "cannot upload the backup, will retry: {error}");
+                    }
+                    was_healthy = false;
+                }
+            }
+            interval = (started_at.elapsed() * IDLE_TO_WORK_RATIO)
+                .clamp(BACKUP_INTERVAL, BACKUP_INTERVAL_MAX);
+        }
     }
 
     /// Stores a backup in place of all earlier ones, which may hold runs that are to be removed.
@@ -172,8 +172,11 @@ fn backup_name(last: Option<&str>, index: LogIndex, now: WallTime) -> String {
 pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, Error> {
     let newest = store.list_after(BACKUPS_DIR, "").await?.pop();
     Ok(newest.map(|name| {
-        let time = name.split('-').nth(2);
-        let time = time.and_then(|time| time.parse().ok()).unwrap_or_default();
+        let time = name
+            .split('-')
+            .nth(2)
+            .and_then(|time| time.parse().ok())
+            .unwrap_or_default();
         (format!("{BACKUPS_DIR}/{name}"), WallTime(time))
     }))
 }

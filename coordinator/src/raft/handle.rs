@@ -268,15 +268,16 @@ impl DriverHandle {
 
     fn commit(&self, commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
         let mut replies = Vec::with_capacity(commands.len());
-        let proposals = commands.into_iter().map(|command| {
+        let mut proposals = Vec::with_capacity(commands.len());
+        for command in commands {
             let (reply_to, reply) = bounded(1);
             replies.push(reply);
-            Proposal {
+            proposals.push(Proposal {
                 command,
                 reply_to: Some(reply_to),
-            }
-        });
-        self.send(DriverInput::Propose(proposals.collect()))?;
+            });
+        }
+        self.send(DriverInput::Propose(proposals))?;
         replies
             .into_iter()
             .map(|reply| reply.recv().map_err(|_| DriverStopped))
@@ -334,8 +335,10 @@ impl DriverHandle {
         };
 
         self.send(DriverInput::Read(Box::new(read), self.consistency))?;
-        let result = reply.recv().map_err(|_| DriverStopped)?;
-        let result = result.unwrap_or_else(|panicked| panicked.resume());
+        let result = reply
+            .recv()
+            .map_err(|_| DriverStopped)?
+            .unwrap_or_else(|panicked| panicked.resume());
         result
             .downcast()
             .map(|result| *result)

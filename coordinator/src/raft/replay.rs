@@ -22,22 +22,17 @@ pub fn decode_batches(
     log: &[LogEntry],
     base: LogIndex,
 ) -> impl Iterator<Item = (LogPosition, Result<CommandBatch, StoredError>)> {
-    let has_batch = move |entry: &&LogEntry| {
-        entry.index > base && entry.kind == EntryKind::Data && !entry.data.is_empty()
-    };
-    log.iter().filter(has_batch).map(
-        |LogEntry {
-             index, term, data, ..
-         }| {
-            (
-                LogPosition {
-                    index: *index,
-                    term: *term,
-                },
-                stored::decode_batch(data),
-            )
-        },
-    )
+    log.iter()
+        .filter(move |entry| {
+            entry.index > base && entry.kind == EntryKind::Data && !entry.data.is_empty()
+        })
+        .map(|entry| {
+            let position = LogPosition {
+                index: entry.index,
+                term: entry.term,
+            };
+            (position, stored::decode_batch(&entry.data))
+        })
 }
 
 /// The reason why a snapshot cannot be restored.

@@ -52,8 +52,9 @@ pub fn is_download(path: &str) -> bool {
 }
 
 pub(super) fn routes(methods: Router, signer: UrlSigner) -> Router {
-    let routes = Router::new().route(&format!("{PREFIX}{{*path}}"), get(handle));
-    let routes = routes.route(&format!("{}{{*path}}", signed_url::PREFIX), get(handle));
+    let routes = Router::new()
+        .route(&format!("{PREFIX}{{*path}}"), get(handle))
+        .route(&format!("{}{{*path}}", signed_url::PREFIX), get(handle));
     routes.with_state((methods, signer))
 }
 
@@ -208,23 +209,18 @@ pub(super) fn file_name(artifact: &v1::Artifact) -> &OsStr {
 
 /// The content type of a file that a browser may display.
 fn inline_type(name: &OsStr) -> Option<&'static str> {
-    Some(
-        match Path::new(name)
-            .extension()?
-            .to_str()?
-            .to_ascii_lowercase()
-            .as_str()
-        {
-            "png" => "image/png",
-            "jpg" | "jpeg" => "image/jpeg",
-            "gif" => "image/gif",
-            "webp" => "image/webp",
-            "avif" => "image/avif",
-            "svg" => "image/svg+xml",
-            "html" | "htm" => "text/html; charset=utf-8",
-            _ => return None,
-        },
-    )
+    let extension = Path::new(name).extension()?.to_str()?.to_ascii_lowercase();
+    let content_type = match extension.as_str() {
+        "png" => "image/png",
+        "jpg" | "jpeg" => "image/jpeg",
+        "gif" => "image/gif",
+        "webp" => "image/webp",
+        "avif" => "image/avif",
+        "svg" => "image/svg+xml",
+        "html" | "htm" => "text/html; charset=utf-8",
+        _ => return None,
+    };
+    Some(content_type)
 }
 
 /// A call on behalf of the caller of the request with these extensions.

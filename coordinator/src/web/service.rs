@@ -42,30 +42,29 @@ pub enum UiSource {
 impl UiSource {
     /// The methods that work here for a caller.
     fn methods(&self, caller: &Caller, namespace: &Namespace) -> Vec<String> {
-        let is_available = |method: &&str| {
-            let Some(rule) = MethodRule::find(&format!("{METHOD_PREFIX}{method}")) else {
-                return false;
-            };
-            let needs_cluster = CLUSTER_SERVICES
-                .iter()
-                .any(|service| method.starts_with(service));
-            match (self, caller) {
-                (_, Caller::Member(member)) => rules::permits(rule, member, namespace),
-                (UiSource::Proxy(_) | UiSource::Coordinator(_), _) => true,
-                (UiSource::Directory(_), _) => !needs_cluster,
-                (UiSource::Bundle(_), _) => {
-                    !needs_cluster
-                        && !method.starts_with("PoolService/")
-                        && rule.allows(Role::Viewer)
-                }
-            }
-        };
         UI_METHODS
             .iter()
             .copied()
-            .filter(is_available)
+            .filter(|method| self.is_available(method, caller, namespace))
             .map(str::to_owned)
             .collect()
+    }
+
+    fn is_available(&self, method: &str, caller: &Caller, namespace: &Namespace) -> bool {
+        let Some(rule) = MethodRule::find(&format!("{METHOD_PREFIX}{method}")) else {
+            return false;
+        };
+        let needs_cluster = CLUSTER_SERVICES
+            .iter()
+            .any(|service| method.starts_with(service));
+        match (self, caller) {
+            (_, Caller::Member(member)) => rules::permits(rule, member, namespace),
+            (UiSource::Proxy(_) | UiSource::Coordinator(_), _) => true,
+            (UiSource::Directory(_), _) => !needs_cluster,
+            (UiSource::Bundle(_), _) => {
+                !needs_cluster && !method.starts_with("PoolService/") && rule.allows(Role::Viewer)
+            }
+        }
     }
 
     /// The part of a session that depends on the caller.
@@ -74,15 +73,11 @@ impl UiSource {
             Caller::Member(member) => Some(&member.grants),
             Caller::Local | Caller::Anonymous => None,
         };
-        let first = || {
-            grants
-                .filter(|grants| grants.cluster.is_none())?
-                .namespaces
-                .keys()
-                .next()
+        let first_granted = match grants {
+            Some(grants) if grants.cluster.is_none() => grants.namespaces.keys().next(),
+            _ => None,
         };
-
-        let namespace = named.or_else(first).cloned().unwrap_or_default();
+        let namespace = named.or(first_granted).cloned().unwrap_or_default();
         let role = grants.and_then(|grants| grants.role_in(&namespace));
         v1::GetSessionResponse {
             name: caller.submitter().name,

@@ -84,8 +84,8 @@ impl Tombstones {
         };
 
         let path = self.path(next);
-        let text = fs::read_to_string(&path);
-        let text = text.map_err(|error| Error::storage("read", &path, &error))?;
+        let text =
+            fs::read_to_string(&path).map_err(|error| Error::storage("read", &path, &error))?;
         let tombstone = Tombstone::decode(&text).ok_or_else(|| {
             Error::new(Code::Damaged, "cannot read a removal record for workers")
                 .at(path.display().to_string())
@@ -97,13 +97,10 @@ impl Tombstones {
         let to_error = |error| Error::storage("read", &self.directory, &error);
         let mut numbers = BTreeSet::new();
         for entry in fs::read_dir(&self.directory).map_err(to_error)? {
-            numbers.extend(
-                entry
-                    .map_err(to_error)?
-                    .file_name()
-                    .to_str()
-                    .and_then(|name| name.parse::<u64>().ok()),
-            );
+            let name = entry.map_err(to_error)?.file_name();
+            if let Some(number) = name.to_str().and_then(|name| name.parse().ok()) {
+                numbers.insert(number);
+            }
         }
         Ok(numbers)
     }

@@ -36,7 +36,7 @@ const CERTIFICATE_FILE: &str = "authority.pem";
 const KEY_FILE: &str = "authority.key";
 pub const FILES: [&str; 2] = [CERTIFICATE_FILE, KEY_FILE];
 
-/// Clocks of other machines may be behind.
+/// Certificates are valid from this long ago, since the clocks of other machines may be behind.
 const BACKDATE_BY: Span = Span::from_secs(3_600);
 const AUTHORITY_LIFETIME: Span = Span::from_secs(20 * 365 * 24 * 3_600);
 const ID_BYTES: usize = 8;
@@ -136,11 +136,10 @@ impl CertificateAuthority {
     ) -> Result<String, Error> {
         let request = verify_signing_request(request)?;
         let certificate =
-            certificate_params(holder, backdated(now), now.plus(CERTIFICATE_LIFETIME))?;
-        let certificate = certificate.signed_by(&request, &self.issuer);
-        certificate
-            .map(|signed| signed.pem())
-            .map_err(signing_error)
+            certificate_params(holder, backdated(now), now.plus(CERTIFICATE_LIFETIME))?
+                .signed_by(&request, &self.issuer)
+                .map_err(signing_error)?;
+        Ok(certificate.pem())
     }
 
     /// A new certificate for this coordinator.
@@ -159,8 +158,8 @@ impl CertificateAuthority {
             .signed_by(&key, &self.issuer)
             .map_err(signing_error)?;
         let chain = vec![signed.der().clone(), self.certificate.clone()];
-        let key = PrivateKeyDer::try_from(key.serialize_der());
-        let key = key.map_err(|reason| Error::new(Code::Internal, reason))?;
+        let key = PrivateKeyDer::try_from(key.serialize_der())
+            .map_err(|reason| Error::new(Code::Internal, reason))?;
         Ok(ServerIdentity { chain, key })
     }
 
@@ -169,10 +168,10 @@ impl CertificateAuthority {
         let ServerIdentity { chain, key } = self.server_identity(now)?;
         let claims = chain
             .first()
-            .and_then(|leaf| CertificateClaims::from_der(leaf));
-        let unreadable =
-            || Error::new(Code::Internal, "cannot read this coordinator's certificate");
-        let claims = claims.ok_or_else(unreadable)?;
+            .and_then(|leaf| CertificateClaims::from_der(leaf))
+            .ok_or_else(|| {
+                Error::new(Code::Internal, "cannot read this coordinator's certificate")
+            })?;
         Ok(MemberCertificate {
             addresses: None,
             chain,

@@ -16,7 +16,7 @@ use url::{Host, Url};
 const PROVIDER_NAME_BYTES_MAX: usize = 20;
 const USER_SESSION: Span = Span::from_secs(12 * 3_600);
 const JOB_SESSION: Span = Span::from_secs(3_600);
-/// A session keeps its roles whatever happens at the provider.
+/// Sessions are limited because they keep their roles even if the provider revokes them.
 const SESSION_MAX: Span = Span::from_secs(7 * 24 * 3_600);
 
 pub struct ProviderConfig {
@@ -95,7 +95,7 @@ struct ProviderTable {
 /// Parses the `text` of the file at `path`.
 pub fn parse(path: &Path, text: &str) -> Result<Vec<ProviderConfig>, Error> {
     let file: File = toml::from_str(text).map_err(|error| {
-        // The line itself may hold the client secret.
+        // Report only the line number: the line itself may hold the client secret.
         let before = error
             .span()
             .and_then(|span| text.get(..span.start))
@@ -208,9 +208,10 @@ impl TryFrom<String> for Pattern {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        (text.matches('*').count() <= 1)
-            .then_some(Pattern(text))
-            .ok_or("expected at most one `*`")
+        if text.matches('*').count() > 1 {
+            return Err("expected at most one `*`");
+        }
+        Ok(Pattern(text))
     }
 }
 
@@ -232,14 +233,11 @@ impl TryFrom<String> for SecureUrl {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        let is_secure = |url: &SecureUrl| {
-            url.0.scheme() == "https" || (url.0.scheme() == "http" && url.is_loopback())
-        };
-        Url::parse(&text)
-            .ok()
-            .map(SecureUrl)
-            .filter(is_secure)
-            .ok_or("expected an https:// URL")
+        match Url::parse(&text).map(SecureUrl) {
+            Ok(url) if url.0.scheme() == "https" => Ok(url),
+            Ok(url) if url.0.scheme() == "http" && url.is_loopback() => Ok(url),
+            _ => Err("expected an https:// URL"),
+        }
     }
 }
 

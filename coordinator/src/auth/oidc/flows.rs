@@ -14,7 +14,7 @@ use url::{Url, form_urlencoded};
 
 use super::config::{OAuthClient, SecureUrl};
 use super::id_token::{SsoIdentity, UnverifiedToken};
-use super::provider::{Discovery, Provider, Rejection};
+use super::provider::{Discovery, Provider, ProviderReply};
 
 const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
 const POLL_SECONDS_DEFAULT: u32 = 5;
@@ -56,8 +56,10 @@ impl UserFlows<'_> {
         let url = self
             .endpoint("device", |metadata| &metadata.device_authorization_endpoint)
             .await?;
-        let device: DeviceAuthorization =
-            self.post(url, &[("scope", &self.client.scope)]).await??;
+        let device: DeviceAuthorization = self
+            .post(url, &[("scope", &self.client.scope)])
+            .await?
+            .into_result()?;
         let seconds = |count: u32| Some(duration(Span::from_secs(count.into())));
         let url = device
             .verification_uri_complete
@@ -73,14 +75,14 @@ impl UserFlows<'_> {
 
     pub async fn poll_device(&self, device_code: &str) -> Result<LoginOutcome, Error> {
         let pending = |slow_down| Ok(LoginOutcome::Pending(v1::PendingLogin { slow_down }));
-        match self
-            .redeem(&[("grant_type", DEVICE_GRANT), ("device_code", device_code)])
-            .await?
-        {
-            Err(rejection) if rejection.error == "authorization_pending" => pending(false),
-            Err(rejection) if rejection.error == "slow_down" => pending(true),
-            tokens => self
-                .verify(&tokens?, None)
+        let grant = [("grant_type", DEVICE_GRANT), ("device_code", device_code)];
+        match self.redeem(&grant).await? {
+            ProviderReply::Rejected(rejection) if rejection.error == "authorization_pending" => {
+                pending(false)
+            }
+            ProviderReply::Rejected(rejection) if rejection.error == "slow_down" => pending(true),
+            reply => self
+                .verify(&reply.into_result()?, None)
                 .await
                 .map(LoginOutcome::Verified),
         }
@@ -111,17 +113,15 @@ impl UserFlows<'_> {
             ("code_verifier", &code.code_verifier),
             ("redirect_uri", &code.redirect_uri),
         ];
-        self.verify(&self.redeem(&grant).await??, Some(&code.nonce))
-            .await
+        let tokens = self.redeem(&grant).await?.into_result()?;
+        self.verify(&tokens, Some(&code.nonce)).await
     }
 
-    async fn redeem(&self, grant: &[(&str, &str)]) -> Result<Result<Tokens, Rejection>, Error> {
-        self.post(
-            self.endpoint("token", |metadata| &metadata.token_endpoint)
-                .await?,
-            grant,
-        )
-        .await
+    async fn redeem(&self, grant: &[(&str, &str)]) -> Result<ProviderReply<Tokens>, Error> {
+        let url = self
+            .endpoint("token", |metadata| &metadata.token_endpoint)
+            .await?;
+        self.post(url, grant).await
     }
 
     async fn verify(&self, tokens: &Tokens, nonce: Option<&str>) -> Result<SsoIdentity, Error> {
@@ -152,7 +152,7 @@ impl UserFlows<'_> {
         &self,
         url: Url,
         fields: &[(&str, &str)],
-    ) -> Result<Result<T, Rejection>, Error> {
+    ) -> Result<ProviderReply<T>, Error> {
         let form = form_urlencoded::Serializer::new(String::new())
             .extend_pairs(fields)
             .append_pair("client_id", &self.client.id)

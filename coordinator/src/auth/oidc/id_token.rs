@@ -66,7 +66,7 @@ impl<'a> UnverifiedToken<'a> {
             .with_detail(self.claims.describe("aud"))
     }
 
-    /// The key that the token names. It need not name the provider's only key.
+    /// The key that the token names. If it names none, the first signing key.
     pub fn find_key<'k>(&self, keys: &'k [Jwk]) -> Option<&'k Jwk> {
         keys.iter().find(|Jwk { common, .. }| {
             matches!(common.public_key_use, None | Some(PublicKeyUse::Signature))
@@ -102,7 +102,7 @@ impl<'a> UnverifiedToken<'a> {
             return Err(refused("it was issued to another client"));
         }
 
-        // Many providers let users enter any address.
+        // Ignore an unverified address: many providers let users enter any.
         if claims.values("email_verified") != ["true"] {
             claims.0.remove(EMAIL);
         }
@@ -117,14 +117,9 @@ impl Claims {
 
     /// The items of a list, or the single value of any other claim.
     fn values(&self, claim: &str) -> Vec<String> {
-        let scalar = |value: &Json| match value {
-            Json::String(text) => Some(text.clone()),
-            Json::Bool(_) | Json::Number(_) => Some(value.to_string()),
-            Json::Null | Json::Array(_) | Json::Object(_) => None,
-        };
         match self.0.get(claim) {
-            Some(Json::Array(items)) => items.iter().filter_map(scalar).collect(),
-            value => Vec::from_iter(value.and_then(scalar)),
+            Some(Json::Array(items)) => items.iter().filter_map(scalar_text).collect(),
+            value => Vec::from_iter(value.and_then(scalar_text)),
         }
     }
 
@@ -175,24 +170,11 @@ impl Claims {
 
     /// The highest roles of all matching bindings.
     fn grants(&self, provider: &ProviderConfig) -> Grants {
-        let has = |claim: &str, pattern: &Pattern| {
-            self.values(claim)
-                .iter()
-                .any(|value| pattern.matches(value))
-        };
-
-        let is_match = |binding: &&Binding| {
-            binding
-                .group
-                .iter()
-                .all(|group| has(&provider.groups_claim, group))
-                && binding
-                    .claims
-                    .iter()
-                    .all(|(claim, pattern)| has(claim, pattern))
-        };
-
-        let mut matching: Vec<_> = provider.bindings.iter().filter(is_match).collect();
+        let mut matching: Vec<_> = provider
+            .bindings
+            .iter()
+            .filter(|binding| self.satisfies(binding, &provider.groups_claim))
+            .collect();
         matching.sort_by_key(|binding| binding.role);
         let mut grants = Grants::default();
         for Binding {
@@ -205,6 +187,32 @@ impl Claims {
             );
         }
         grants
+    }
+
+    fn satisfies(&self, binding: &Binding, groups_claim: &str) -> bool {
+        let is_in_group = binding
+            .group
+            .as_ref()
+            .is_none_or(|group| self.matches(groups_claim, group));
+        is_in_group
+            && binding
+                .claims
+                .iter()
+                .all(|(claim, pattern)| self.matches(claim, pattern))
+    }
+
+    fn matches(&self, claim: &str, pattern: &Pattern) -> bool {
+        self.values(claim)
+            .iter()
+            .any(|value| pattern.matches(value))
+    }
+}
+
+fn scalar_text(value: &Json) -> Option<String> {
+    match value {
+        Json::String(text) => Some(text.clone()),
+        Json::Bool(_) | Json::Number(_) => Some(value.to_string()),
+        Json::Null | Json::Array(_) | Json::Object(_) => None,
     }
 }
 

@@ -23,8 +23,8 @@ pub struct IdentityProviders(Vec<Provider>);
 
 impl IdentityProviders {
     pub fn load(path: &Path) -> Result<IdentityProviders, Error> {
-        let text = std::fs::read_to_string(path);
-        let text = text.map_err(|error| Error::storage("read", path, &error))?;
+        let text =
+            std::fs::read_to_string(path).map_err(|error| Error::storage("read", path, &error))?;
         let providers = config::parse(path, &text)?.into_iter().map(Provider::new);
         providers.collect::<Result<_, _>>().map(IdentityProviders)
     }
@@ -48,10 +48,13 @@ impl IdentityProviders {
     /// who may have found it anywhere.
     pub async fn verify_job(&self, id_token: &str) -> Result<SsoIdentity, Error> {
         let token = UnverifiedToken::parse(id_token)?;
-        let provider = self.0.iter().find(|Provider { config, .. }| {
-            matches!(config.kind, ProviderKind::Jobs { .. }) && token.is_addressed_to(config)
-        });
-        let provider = provider.ok_or_else(|| token.unknown_provider_error())?;
+        let provider = self
+            .0
+            .iter()
+            .find(|Provider { config, .. }| {
+                matches!(config.kind, ProviderKind::Jobs { .. }) && token.is_addressed_to(config)
+            })
+            .ok_or_else(|| token.unknown_provider_error())?;
         provider.verify(&token, None, Instant::now()).await
     }
 }

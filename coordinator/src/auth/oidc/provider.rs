@@ -43,7 +43,7 @@ pub struct Metadata {
     expires_at: Instant,
 }
 
-/// The discovery document. Those of CI systems have only the first two fields.
+/// The discovery document. A CI system's document has only the first two fields.
 #[derive(Deserialize)]
 pub struct Discovery {
     issuer: String,
@@ -63,6 +63,21 @@ struct KeySet {
 pub struct Rejection {
     pub error: String,
     error_description: Option<String>,
+}
+
+/// A well-formed response of a provider.
+pub enum ProviderReply<T> {
+    Accepted(T),
+    Rejected(Rejection),
+}
+
+impl<T> ProviderReply<T> {
+    pub fn into_result(self) -> Result<T, Rejection> {
+        match self {
+            ProviderReply::Accepted(value) => Ok(value),
+            ProviderReply::Rejected(rejection) => Err(rejection),
+        }
+    }
 }
 
 impl Provider {
@@ -174,31 +189,35 @@ impl Provider {
 
     async fn get<T: DeserializeOwned>(&self, url: &SecureUrl) -> Result<T, Error> {
         let response = self.send(self.http.get(url.to_url())).await?;
-        response.map_err(|rejection| self.unavailable(rejection.error))
+        response
+            .into_result()
+            .map_err(|rejection| self.unavailable(rejection.error))
     }
 
-    /// The outer error means that the provider gave no usable response.
+    /// Fails only if the provider gave no usable response.
     pub async fn send<T: DeserializeOwned>(
         &self,
         request: RequestBuilder,
-    ) -> Result<Result<T, Rejection>, Error> {
-        let response = request.header(ACCEPT, "application/json").send().await;
-        let response = response.map_err(|error| self.unavailable(root_cause(&error)))?;
+    ) -> Result<ProviderReply<T>, Error> {
+        let response = request
+            .header(ACCEPT, "application/json")
+            .send()
+            .await
+            .map_err(|error| self.unavailable(root_cause(&error)))?;
         let status = response.status();
         let url = response.url().clone();
         let body = Limited::new(Body::from(response), RESPONSE_BYTES_MAX)
             .collect()
-            .await;
-        let body = body
+            .await
             .map_err(|error| self.unavailable(root_cause(&*error)))?
             .to_bytes();
         if status.is_success() {
-            let parsed = serde_json::from_slice(&body).map(Ok);
+            let parsed = serde_json::from_slice(&body).map(ProviderReply::Accepted);
             return parsed.map_err(|error| self.unavailable(format_args!("{url}: {error}")));
         }
 
         match serde_json::from_slice(&body) {
-            Ok(rejection) if status.is_client_error() => Ok(Err(rejection)),
+            Ok(rejection) if status.is_client_error() => Ok(ProviderReply::Rejected(rejection)),
             _ => Err(self.unavailable(format_args!("{url}: HTTP status {status}"))),
         }
     }

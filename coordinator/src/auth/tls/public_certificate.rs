@@ -68,12 +68,13 @@ fn parse(paths: &[PathBuf; 2], contents: &Contents) -> Result<Arc<CertifiedKey>,
     };
     let chain = CertificateDer::pem_slice_iter(chain)
         .collect::<Result<Vec<_>, _>>()
-        .ok();
-    let chain = chain.filter(|chain| !chain.is_empty()).ok_or_else(|| {
-        invalid(format!(
-            "{chain_path} contains no certificate in PEM format"
-        ))
-    })?;
+        .ok()
+        .filter(|chain| !chain.is_empty())
+        .ok_or_else(|| {
+            invalid(format!(
+                "{chain_path} contains no certificate in PEM format"
+            ))
+        })?;
     let key = PrivateKeyDer::from_pem_slice(key)
         .map_err(|_| invalid(format!("{key_path} contains no private key in PEM format")))?;
     let certified = CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider());

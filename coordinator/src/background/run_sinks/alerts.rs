@@ -67,13 +67,14 @@ impl LocalAlerts {
             let is_settled = pending
                 .iter()
                 .all(|alert| failures.contains_key(&alert.number));
-            if is_settled || Instant::now() >= deadline {
+            let first_failure = failures.into_values().next();
+            if is_settled {
+                return first_failure;
+            }
+            if Instant::now() >= deadline {
                 let seconds = timeout.as_secs();
                 let silence = format!("cannot send a notification: no response within {seconds} s");
-                return failures
-                    .into_values()
-                    .next()
-                    .or((!is_settled).then_some(silence));
+                return Some(first_failure.unwrap_or(silence));
             }
             std::thread::sleep(FLUSH_POLL_INTERVAL);
         }
@@ -116,8 +117,9 @@ impl AlertDispatcher {
             return;
         }
 
-        let sinks = self.sinks_by_namespace.entry(namespace.clone());
-        let sinks = sinks
+        let sinks = self
+            .sinks_by_namespace
+            .entry(namespace.clone())
             .or_insert_with(|| self.sinks.for_namespace(namespace))
             .clone();
         let (key, sink) = match self.destination(&sinks.destinations, &pending) {
@@ -152,8 +154,9 @@ impl AlertDispatcher {
                     .read(move |state| state.alerts().is_pending(number))
                     .unwrap_or(false);
             if is_wanted {
-                sink.as_deref()
-                    .map_or(Ok(()), |sink| send(sink, &pending, &mode))?;
+                if let Some(sink) = sink.as_deref() {
+                    send(sink, &pending, &mode)?;
+                }
                 // If this fails, the next leader delivers the alert again.
                 let _ = driver.propose(Command::AlertDone { number });
             }
@@ -230,7 +233,7 @@ impl AlertQueue for AlertDispatcher {
     }
 }
 
-/// Makes one attempt. An error asks for another.
+/// Makes one attempt. Returns an error if the delivery should be retried.
 fn send(sink: &dyn RunSink, pending: &PendingAlert, mode: &AlertMode) -> Result<(), Error> {
     let ui_url = match mode {
         AlertMode::Cluster { ui_url } => ui_url.as_deref(),

@@ -96,15 +96,15 @@ impl DeliveryQueues {
     fn serve(&self, name: &str, receiver: &Receiver<Delivery>) {
         let mut retries = BTreeMap::<(Instant, u64), Delivery>::new();
         for sequence in 0.. {
-            let next = match retries.first_key_value() {
+            let received = match retries.first_key_value() {
                 Some(((due, _), _)) => receiver.recv_deadline(*due).ok(),
                 None => receiver.recv().ok(),
             };
-            let next = next.or_else(|| retries.pop_first().map(|(_, delivery)| delivery));
+            let next = received.or_else(|| retries.pop_first().map(|(_, delivery)| delivery));
             let Some(mut delivery) = next else { return };
             match delivery.attempt() {
                 Some(backoff) => {
-                    drop(retries.insert((Instant::now() + backoff, sequence), delivery))
+                    retries.insert((Instant::now() + backoff, sequence), delivery);
                 }
                 None => self.finish(name),
             }

@@ -45,9 +45,10 @@ pub(crate) async fn admit_messages(request: Request, next: Next) -> Response {
 
     let response = next.run(request).await;
     // To a follower that forwards the call, a refusal looks like a broken connection to the leader.
-    refusal
-        .get()
-        .map_or(response, |error| to_status(error).into_http())
+    match refusal.get() {
+        Some(error) => to_status(error).into_http(),
+        None => response,
+    }
 }
 
 /// Reads a request in JSON, and reserves the memory to transcode it.
@@ -194,8 +195,9 @@ impl Messages {
         // A transcoded request no longer exists as JSON.
         allowance.release();
         let message = framed.slice(HEADER_BYTES..);
-        let footprint = scan(message, move |message| request_type.footprint(message)).await?;
-        let footprint = footprint.map_err(|error| Error::new(Code::Usage, error.to_string()))?;
+        let footprint = scan(message, move |message| request_type.footprint(message))
+            .await?
+            .map_err(|error| Error::new(Code::Usage, error.to_string()))?;
         allowance.check_footprint(footprint)?;
 
         if !allowance.try_grow_to(footprint) {

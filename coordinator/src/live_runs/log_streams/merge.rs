@@ -35,7 +35,10 @@ impl<'a> LogMerger<'a> {
         *latest = fragment.at.map_or(*latest, |at| at.max(*latest));
         self.bytes += size_of::<LogFragment>() + fragment.bytes.len();
         self.window.push((*latest, fragment));
-        self.bytes < WINDOW_BYTES || self.flush()
+        if self.bytes >= WINDOW_BYTES {
+            return self.flush();
+        }
+        true
     }
 
     /// Sends all fragments; false if the client has gone.
@@ -43,8 +46,11 @@ impl<'a> LogMerger<'a> {
         self.bytes = 0;
         self.latest.clear();
         self.window.sort_by_key(|(at, _)| *at);
-        self.window
-            .drain(..)
-            .all(|(_, fragment)| self.client.send(Ok(fragment)).is_ok())
+        for (_, fragment) in self.window.drain(..) {
+            if self.client.send(Ok(fragment)).is_err() {
+                return false;
+            }
+        }
+        true
     }
 }

@@ -106,12 +106,10 @@ impl<L: WorkerTransport> Driver<L> {
         }
 
         let cause = result.as_ref().err().and_then(FailureCause::of_driver);
-        if let Some((
-            Peers {
+        if let Some(cause) = cause
+            && let Some(Peers {
                 network, roster, ..
-            },
-            cause,
-        )) = self.parts.peers.as_ref().zip(cause)
+            }) = &self.parts.peers
         {
             network.report_failure(roster.addresses().values(), roster.local_id(), cause);
         }
@@ -161,7 +159,7 @@ impl<L: WorkerTransport> Driver<L> {
         Ok(())
     }
 
-    /// The tasks of a quarantined run stay open.
+    /// Passes a task to its queue. A task of a quarantined run is skipped, and stays open.
     fn enqueue(&mut self, task: LeaderTask) -> Result<(), DriverError> {
         let DriverParts {
             member,
@@ -229,11 +227,14 @@ impl<L: WorkerTransport> Driver<L> {
             }
             DriverInput::Watch(filter, events, alive) => {
                 // The stream of an ended run ends at once: no event would ever close it.
-                let is_live = |run| {
-                    let run = member.state().run(run);
-                    run.is_some_and(|view| view.status() == RunStatus::Running)
+                let expects_events = match filter {
+                    WatchFilter::Run(run) => member
+                        .state()
+                        .run(run)
+                        .is_some_and(|view| view.status() == RunStatus::Running),
+                    WatchFilter::Lifecycle | WatchFilter::All => true,
                 };
-                if !matches!(filter, WatchFilter::Run(run) if !is_live(run)) {
+                if expects_events {
                     self.watchers.add(filter, events, alive);
                 }
             }

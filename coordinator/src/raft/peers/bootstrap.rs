@@ -80,15 +80,6 @@ impl JoiningMember {
     /// stopped first.
     pub fn wait_for_cluster(self) -> Result<Option<OpenLog>, OpenError> {
         let local_id = self.roster.local_id();
-        let create_log = |cluster, recovered| {
-            self.roster.set_cluster(cluster);
-            let owner = LogOwner {
-                cluster,
-                replica: local_id,
-                storage: self.storage,
-            };
-            OpenLog::create_from(&self.log_dir, owner, recovered)
-        };
 
         let mut logged = String::new();
         let mut last = String::new();
@@ -103,11 +94,13 @@ impl JoiningMember {
                 BootstrapStep::Bootstrap(voters) => {
                     let cluster = ClusterId(random_u128()?);
                     tracing::info!(members = voters.len(), "bootstrapping a new cluster");
-                    return Ok(Some(create_log(cluster, RecoveredLog::bootstrap(&voters))));
+                    return Ok(Some(
+                        self.create_log(cluster, RecoveredLog::bootstrap(&voters)),
+                    ));
                 }
                 BootstrapStep::Join(cluster) => {
                     tracing::info!("joining the existing cluster");
-                    return Ok(Some(create_log(cluster, RecoveredLog::joining())));
+                    return Ok(Some(self.create_log(cluster, RecoveredLog::joining())));
                 }
                 BootstrapStep::RequestAdmission(address) => {
                     match self.network.request_admission(&address, local_id) {
@@ -128,6 +121,16 @@ impl JoiningMember {
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(None)
+    }
+
+    fn create_log(&self, cluster: ClusterId, recovered: RecoveredLog) -> OpenLog {
+        self.roster.set_cluster(cluster);
+        let owner = LogOwner {
+            cluster,
+            replica: self.roster.local_id(),
+            storage: self.storage,
+        };
+        OpenLog::create_from(&self.log_dir, owner, recovered)
     }
 
     /// Prevents a bootstrap while there is a backup to restore: the new cluster would overwrite the
@@ -193,16 +196,13 @@ fn next_step(
         ));
     }
 
-    let response = |address| {
-        handshakes
-            .iter()
-            .find(|(source, _)| source == address)
-            .map(|(_, reply)| reply)
-    };
-
     let mut replicas = Vec::new();
     for address in addresses {
-        match response(address) {
+        let response = handshakes
+            .iter()
+            .find(|(source, _)| source == address)
+            .map(|(_, reply)| reply);
+        match response {
             Some(Ok(handshake)) => replicas.push((handshake.instance_id, handshake.replica)),
             Some(Err(reason)) => {
                 return BootstrapStep::Wait(format!("waiting for {address}: {reason}"));

@@ -57,7 +57,9 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
         }
 
         let levels = roster.levels();
-        is_current = is_current || is_at_level(levels.own, &driver).await;
+        if !is_current {
+            is_current = is_at_level(levels.own, &driver).await;
+        }
         if !is_current && levels.common == levels.own {
             let next = members
                 .iter()
@@ -92,14 +94,15 @@ fn load_addresses(path: &Path) -> BTreeMap<ReplicaId, Address> {
         .flatten()
         .unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
-    let parse_line = |line: &str| {
-        let (replica, address) = line.split_once(' ')?;
-        Some((
-            ReplicaId(replica.parse().ok()?),
-            Address::parse(address).ok()?,
-        ))
-    };
-    text.lines().filter_map(parse_line).collect()
+    text.lines().filter_map(parse_address_line).collect()
+}
+
+fn parse_address_line(line: &str) -> Option<(ReplicaId, Address)> {
+    let (replica, address) = line.split_once(' ')?;
+    Some((
+        ReplicaId(replica.parse().ok()?),
+        Address::parse(address).ok()?,
+    ))
 }
 
 /// Saves the addresses for the next start. After all coordinators restart, nothing else identifies
@@ -136,11 +139,10 @@ fn better_leader(members: &[MemberStatus]) -> Option<(&MemberStatus, &str)> {
 }
 
 fn impairment(member: &MemberStatus) -> Option<&str> {
-    let is_full = member
-        .report
-        .is_disk_low
-        .then_some("the disk is nearly full");
-    is_full.or(member.report.store_error.as_deref())
+    if member.report.is_disk_low {
+        return Some("the disk is nearly full");
+    }
+    member.report.store_error.as_deref()
 }
 
 /// The next change for each learner: remove the old member at its address, then promote it. A
@@ -150,15 +152,19 @@ fn pending_changes(members: &[MemberStatus]) -> Vec<MembershipChange> {
     let learners = members
         .iter()
         .filter(|member| !member.is_voter && member.is_reachable);
-    let next = |learner: &MemberStatus| {
-        let is_old =
-            |member: &&MemberStatus| member.address == learner.address && !member.is_reachable;
-        match members.iter().find(is_old) {
-            Some(old) => MembershipChange::Remove(old.replica),
-            None => MembershipChange::Promote(learner.replica),
-        }
-    };
-    learners.map(next).collect()
+    learners
+        .map(|learner| next_change(learner, members))
+        .collect()
+}
+
+fn next_change(learner: &MemberStatus, members: &[MemberStatus]) -> MembershipChange {
+    let replaced = members
+        .iter()
+        .find(|member| member.address == learner.address && !member.is_reachable);
+    match replaced {
+        Some(old) => MembershipChange::Remove(old.replica),
+        None => MembershipChange::Promote(learner.replica),
+    }
 }
 
 impl Peers {

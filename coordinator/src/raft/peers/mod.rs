@@ -69,6 +69,13 @@ pub struct ReceivedSnapshot {
     pub state: State,
 }
 
+/// What is known about the other coordinators, and the means to call them.
+#[derive(Clone)]
+pub struct PeerAccess {
+    pub roster: Arc<Roster>,
+    pub network: Arc<PeerNetwork>,
+}
+
 /// The driver's end of the connections to all other members.
 pub struct Peers {
     pub roster: Arc<Roster>,
@@ -106,10 +113,11 @@ impl Peers {
 
     /// Publishes the leader and the membership to the rest of the process.
     pub fn publish_status(&mut self, role_state: RoleState, membership: &Membership) {
-        let is_published = |(previous, members): &(RoleState, Membership)| {
-            *previous == role_state && members == membership
-        };
-        if !self.published.as_ref().is_some_and(is_published) {
+        let is_published = self
+            .published
+            .as_ref()
+            .is_some_and(|(previous, members)| *previous == role_state && members == membership);
+        if !is_published {
             self.roster.set_role(role_state.role, membership);
             self.published = Some((role_state, membership.clone()));
         }
@@ -157,11 +165,10 @@ impl Peers {
             self.streams.insert(to, stream);
         }
 
-        // Raft resends lost messages.
-        let _ = self
-            .streams
-            .get(&to)
-            .map(|stream| stream.try_send(bytes.into()));
+        if let Some(stream) = self.streams.get(&to) {
+            // Raft resends lost messages.
+            let _ = stream.try_send(bytes.into());
+        }
     }
 
     fn header(&self, to: ReplicaId) -> v1::StreamHeader {

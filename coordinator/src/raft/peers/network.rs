@@ -124,10 +124,10 @@ impl PeerNetwork {
             cause: cause.to_proto().into(),
         };
         let mut calls = JoinSet::new();
-        for channel in peers
-            .into_iter()
-            .filter_map(|peer| self.shared_channel(peer, 0).ok())
-        {
+        for peer in peers {
+            let Ok(channel) = self.shared_channel(peer, 0) else {
+                continue;
+            };
             let call = async move {
                 let mut service = PeerServiceClient::new(channel);
                 // A peer that misses the report still sees that this member is unreachable.
@@ -185,12 +185,11 @@ impl PeerNetwork {
         request: v1::HandshakeRequest,
     ) -> Result<PeerHandshake, Error> {
         let mut service = PeerServiceClient::new(self.shared_channel(peer, 0)?);
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, service.handshake(request)).await;
-        let timeout_error = || Error::new(Code::Unreachable, format!("{peer} is not responding"));
-        let response = response
-            .map_err(|_| timeout_error())?
-            .map_err(|status| from_status(&status))?;
-        let response = response.into_inner();
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, service.handshake(request))
+            .await
+            .map_err(|_| Error::new(Code::Unreachable, format!("{peer} is not responding")))?
+            .map_err(|status| from_status(&status))?
+            .into_inner();
         if response.rule_level < LEVEL_MIN {
             let message = format!("{peer} runs a version that is too old to share a cluster with");
             return Err(Error::new(Code::Older, message)
@@ -228,8 +227,9 @@ fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
         Some(ClusterId(number(&handshake.cluster_id)?))
     };
 
-    let members = handshake.members.into_iter();
-    let members = members
+    let members = handshake
+        .members
+        .into_iter()
         .map(|member| {
             (
                 ReplicaId(member.replica_id),

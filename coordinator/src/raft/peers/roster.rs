@@ -58,6 +58,14 @@ pub struct MemberReport {
     pub checksums: Vec<StateHash>,
 }
 
+impl MemberReport {
+    fn checksum_at(&self, index: LogIndex) -> Option<&StateHash> {
+        self.checksums
+            .iter()
+            .find(|checksum| checksum.index == index)
+    }
+}
+
 /// A coordinator's response to a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHandshake {
@@ -218,11 +226,12 @@ impl Roster {
     pub async fn wait_until_leaderless(&self, duration: Duration) {
         let mut has_leader = self.has_leader.subscribe();
         // The sender lives as long as this roster, so waiting cannot fail.
-        while has_leader.wait_for(|has_leader| !has_leader).await.is_ok()
-            && timeout(duration, has_leader.wait_for(|has_leader| *has_leader))
-                .await
-                .is_ok()
-        {}
+        while has_leader.wait_for(|has_leader| !has_leader).await.is_ok() {
+            let next_leader = has_leader.wait_for(|has_leader| *has_leader);
+            if timeout(duration, next_leader).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// The highest rule levels supported by this binary and by all members. A member that has
@@ -251,22 +260,19 @@ impl Roster {
     pub fn compare_states(&self) -> StateComparison {
         let state = self.lock();
         let voters = &state.membership.voters;
-        let others: Vec<&PeerHandshake> = state.handshakes.values().flatten().collect();
-        let others = || others.iter().filter(|other| other.replica != self.local_id);
-        let theirs = |index| {
-            let checksums = others().filter(|other| voters.contains(&other.replica));
-            checksums.filter_map(move |other| {
-                other
-                    .report
-                    .checksums
-                    .iter()
-                    .find(|other| other.index == index)
-            })
-        };
+        let other_voters: Vec<&PeerHandshake> = state
+            .handshakes
+            .values()
+            .flatten()
+            .filter(|peer| peer.replica != self.local_id && voters.contains(&peer.replica))
+            .collect();
 
         let mut result = StateComparison::Equal;
         for local in &state.checksums {
-            let differing = theirs(local.index).filter(|other| other.hash != local.hash);
+            let differing = other_voters
+                .iter()
+                .filter_map(|peer| peer.report.checksum_at(local.index))
+                .filter(|other| other.hash != local.hash);
             let hashes: Vec<u64> = differing.map(|other| other.hash).collect();
             let has_majority =
                 |hash| hashes.iter().filter(|other| *other == hash).count() > voters.len() / 2;
@@ -300,7 +306,8 @@ impl Roster {
         member_name(replica, self.lock().addresses.get(&replica))
     }
 
-    /// Returns whether that is news. A member that is restarted reports its failure each time.
+    /// Records a member's fatal error, and returns whether the cause is new. A member reports the
+    /// same failure again after each restart.
     pub fn record_failure(&self, replica: ReplicaId, cause: FailureCause) -> bool {
         let mut state = self.lock();
         if replica == self.local_id || !state.membership.contains(replica) {
@@ -458,12 +465,13 @@ impl Roster {
         if !state.membership.contains(self.local_id) {
             return state.was_member;
         }
-        let others = state
+        let mut others = state
             .handshakes
             .values()
             .flatten()
-            .filter(|peer| peer.replica != self.local_id);
-        let mut others = others.filter(|peer| !peer.members.is_empty()).peekable();
+            .filter(|peer| peer.replica != self.local_id)
+            .filter(|peer| !peer.members.is_empty())
+            .peekable();
         let is_missing = |peer: &PeerHandshake| {
             peer.members
                 .iter()

@@ -53,11 +53,13 @@ pub struct SnapshotTransfer {
 impl SnapshotTransfer {
     /// Returns when the snapshot is durable at its receiver.
     pub async fn send(self) -> Result<(), Error> {
-        let address = self.roster.address(ReplicaId(self.header.to));
-        let unknown = || Error::new(Code::Unreachable, "the receiver's address is not known yet");
-        let channel = self
-            .network
-            .dedicated_channel(&address.ok_or_else(unknown)?)?;
+        let address = self
+            .roster
+            .address(ReplicaId(self.header.to))
+            .ok_or_else(|| {
+                Error::new(Code::Unreachable, "the receiver's address is not known yet")
+            })?;
+        let channel = self.network.dedicated_channel(&address)?;
         let (requests, stream) = mpsc::channel(CHUNKS_AHEAD_MAX);
         let first = v1::InstallSnapshotRequest {
             header: Some(self.header.clone()),
@@ -68,8 +70,9 @@ impl SnapshotTransfer {
         // Cannot fail: the channel is empty and its receiver is alive.
         let _ = requests.try_send(first);
         let mut service = PeerServiceClient::new(channel);
-        let responses = service.install_snapshot(ReceiverStream::new(stream)).await;
-        let mut responses = responses
+        let mut responses = service
+            .install_snapshot(ReceiverStream::new(stream))
+            .await
             .map_err(|status| from_status(&status))?
             .into_inner();
         let mut next = async || match responses.message().await {

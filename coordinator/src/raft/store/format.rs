@@ -214,19 +214,19 @@ pub(super) fn seal_entry(entry: &LogEntry, body: &mut Vec<u8>, out: &mut Vec<u8>
 
 pub(super) fn open_entry(bytes: &[u8]) -> Result<LogEntry, EnvelopeError> {
     let (_, body) = envelope::open(EnvelopeKind::LogEntry, VERSION, bytes)?;
-    let mut reader = Reader(body);
-    let read = |reader: &mut Reader<'_>| {
-        let index = LogIndex(reader.u64()?);
-        let term = Term(reader.u64()?);
-        let kind = EntryKind::from_number(u8::from_le_bytes(reader.array()?))?;
-        Some(LogEntry {
-            index,
-            term,
-            kind,
-            data: Bytes::copy_from_slice(reader.0),
-        })
-    };
-    read(&mut reader).ok_or(EnvelopeError::BadMagic)
+    read_entry(&mut Reader(body)).ok_or(EnvelopeError::BadMagic)
+}
+
+fn read_entry(reader: &mut Reader<'_>) -> Option<LogEntry> {
+    let index = LogIndex(reader.u64()?);
+    let term = Term(reader.u64()?);
+    let kind = EntryKind::from_number(u8::from_le_bytes(reader.array()?))?;
+    Some(LogEntry {
+        index,
+        term,
+        kind,
+        data: Bytes::copy_from_slice(reader.0),
+    })
 }
 
 /// Encodes a numbered chunk, so that one in the wrong place is noticed.

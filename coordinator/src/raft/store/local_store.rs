@@ -93,16 +93,16 @@ impl LocalLogStore {
     /// Whether nothing was ever acknowledged here, because the process died before the first write
     /// was durable. If the log was lost later, the watermark shows it.
     pub fn is_uninitialized(directory: &Path) -> bool {
+        if directory.join(super::log::FILE_NAME).exists() {
+            return false;
+        }
         let watermark = directory.join(super::watermark::FILE_NAME);
-        !directory.join(super::log::FILE_NAME).exists()
-            && match std::fs::metadata(&watermark) {
-                Err(error) => error.kind() == std::io::ErrorKind::NotFound,
-                // A watermark that was torn during its creation counts as none.
-                Ok(metadata) if metadata.len() == 0 => true,
-                Ok(_) => {
-                    WatermarkFile::open(directory).is_ok_and(|(_, highest)| highest.sequence == 0)
-                }
-            }
+        match std::fs::metadata(&watermark) {
+            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+            // A watermark that was torn during its creation counts as none.
+            Ok(metadata) if metadata.len() == 0 => true,
+            Ok(_) => WatermarkFile::open(directory).is_ok_and(|(_, highest)| highest.sequence == 0),
+        }
     }
 
     pub fn open(directory: &Path) -> Result<OpenedStore, StoreError> {
@@ -112,7 +112,7 @@ impl LocalLogStore {
             });
         }
 
-        // Taking the lock writes to the directory.
+        // Refuse a retired log before taking the lock, which would write to its directory.
         if let Err(retired @ StoreError::Retired { .. }) = WatermarkFile::open(directory) {
             return Err(retired);
         }

@@ -131,10 +131,8 @@ impl LocalSnapshots {
     /// Removes all but the latest snapshots.
     fn remove_old(&self) -> Result<(), StoreError> {
         let keys = self.keys()?;
-        for key in keys
-            .iter()
-            .take(keys.len().saturating_sub(RETAINED_SNAPSHOTS))
-        {
+        let excess = keys.len().saturating_sub(RETAINED_SNAPSHOTS);
+        for key in &keys[..excess] {
             let path = self.path(*key);
             match std::fs::remove_file(&path) {
                 // Our own snapshots and those of a leader are written by different threads.
@@ -175,14 +173,10 @@ impl LocalSnapshots {
 
     /// The positions of all snapshots, the oldest first.
     fn keys(&self) -> Result<Vec<SnapshotKey>, StoreError> {
-        let key = |name: &str| -> Option<SnapshotKey> {
-            let (index, term) = name.strip_suffix(SUFFIX)?.split_once('-')?;
-            Some((LogIndex(index.parse().ok()?), Term(term.parse().ok()?)))
-        };
         let mut keys: Vec<_> = self
             .file_names()?
             .iter()
-            .filter_map(|name| key(name))
+            .filter_map(|name| parse_file_name(name))
             .collect();
         keys.sort_unstable();
         Ok(keys)
@@ -199,6 +193,11 @@ impl LocalSnapshots {
             .collect::<Result<_, _>>()
             .map_err(StoreError::io("list", &self.directory))
     }
+}
+
+fn parse_file_name(name: &str) -> Option<SnapshotKey> {
+    let (index, term) = name.strip_suffix(SUFFIX)?.split_once('-')?;
+    Some((LogIndex(index.parse().ok()?), Term(term.parse().ok()?)))
 }
 
 /// A snapshot that is being written.
@@ -360,8 +359,9 @@ fn read_footer(file: &File, path: &Path) -> Result<(SnapshotFooter, u64), StoreE
     let io = |error| StoreError::io("read", path)(error);
     let length = file.metadata().map_err(io)?.len();
     let mut trailer = [0; TRAILER_BYTES as usize];
-    let trailer_offset = length.checked_sub(TRAILER_BYTES);
-    let trailer_offset = trailer_offset.ok_or_else(|| StoreError::corrupt(path, "too short"))?;
+    let trailer_offset = length
+        .checked_sub(TRAILER_BYTES)
+        .ok_or_else(|| StoreError::corrupt(path, "too short"))?;
     file.read_exact_at(&mut trailer, trailer_offset)
         .map_err(io)?;
     let footer_bytes = u64::from_le_bytes(trailer);

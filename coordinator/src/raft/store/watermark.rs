@@ -54,28 +54,17 @@ impl WatermarkFile {
             Err(error) => return Err(StoreError::io("open", &path)(error)),
         };
 
-        let read = |slot: u64| -> Result<Result<Watermark, EnvelopeError>, StoreError> {
-            let mut bytes = [0; SEALED_BYTES];
-            match file.read_exact_at(&mut bytes, slot * SLOT_BYTES) {
-                Ok(()) => Ok(Watermark::open(&bytes)),
-                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-                    Ok(Err(EnvelopeError::Torn {
-                        actual_len: 0,
-                        expected_len: SEALED_BYTES,
-                    }))
-                }
-                Err(error) => Err(StoreError::io("read", &path)(error)),
+        let slots = [
+            read_slot(&file, 0).map_err(StoreError::io("read", &path))?,
+            read_slot(&file, 1).map_err(StoreError::io("read", &path))?,
+        ];
+        for slot in &slots {
+            if let Err(newer @ EnvelopeError::UnsupportedVersion { .. }) = slot {
+                return Err(StoreError::Newer {
+                    reason: newer.to_string(),
+                    path,
+                });
             }
-        };
-
-        let slots = [read(0)?, read(1)?];
-        if let Some(Err(newer @ EnvelopeError::UnsupportedVersion { .. })) =
-            slots.iter().find(is_newer)
-        {
-            return Err(StoreError::Newer {
-                reason: newer.to_string(),
-                path,
-            });
         }
 
         if slots.contains(&Err(EnvelopeError::Retired)) {
@@ -108,6 +97,20 @@ impl WatermarkFile {
     }
 }
 
-fn is_newer(slot: &&Result<Watermark, EnvelopeError>) -> bool {
-    matches!(slot, Err(EnvelopeError::UnsupportedVersion { .. }))
+/// The watermark in a slot, or the reason why the slot's bytes are not one.
+type SlotContents = Result<Watermark, EnvelopeError>;
+
+fn read_slot(file: &File, slot: u64) -> std::io::Result<SlotContents> {
+    let mut bytes = [0; SEALED_BYTES];
+    let contents = match file.read_exact_at(&mut bytes, slot * SLOT_BYTES) {
+        Ok(()) => Watermark::open(&bytes),
+        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+            Err(EnvelopeError::Torn {
+                actual_len: 0,
+                expected_len: SEALED_BYTES,
+            })
+        }
+        Err(error) => return Err(error),
+    };
+    Ok(contents)
 }
