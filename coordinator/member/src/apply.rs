@@ -8,9 +8,9 @@ use dagmar_coordinator_core::stored;
 use dagmar_replica::waiters::ProposalOutcome;
 use dagmar_replica::{CommittedEntry, EntryBody};
 
+use crate::log_compaction::ReceivedSnapshot;
 use crate::member::Member;
 use crate::output::{AppliedEntry, HaltReason, MemberOutput};
-use crate::snapshots::ReceivedSnapshot;
 use crate::state_hashes::StateHashes;
 
 /// An applied entry whose effects are not dispatched yet.
@@ -54,14 +54,14 @@ impl<T, L> Member<T, L> {
                     undispatched.is_own = batch.term == leadership.term();
                 }
                 self.state.apply(position, batch, &mut self.applied);
-                self.snapshots.on_applied(bytes.len());
+                self.compaction.on_applied(bytes.len());
                 undispatched.is_batch = true;
                 entry.bytes = Some(bytes);
             }
             EntryBody::Empty => {}
             EntryBody::Membership(membership) => {
                 self.membership = membership;
-                self.snapshots.on_membership_changed();
+                self.compaction.on_membership_changed();
             }
         }
 
@@ -164,7 +164,7 @@ impl<T, L> Member<T, L> {
             term: meta.term,
         };
         self.membership = meta.membership.clone();
-        self.snapshots.on_installed();
+        self.compaction.on_installed();
         self.replica.on_applied(meta.index);
         for (_, tickets) in self.waiters.take_up_to(meta.index) {
             self.reply_dropped(tickets);

@@ -8,11 +8,11 @@ mod apply;
 mod clock;
 mod latency;
 mod leadership;
+mod log_compaction;
 mod member;
 mod output;
 mod pending_reads;
 mod queue;
-mod snapshots;
 mod state_hashes;
 mod turn;
 
@@ -20,7 +20,7 @@ mod turn;
 mod tests;
 
 pub use leadership::StreamEvent;
+pub use log_compaction::{ENTRIES_RETAINED, LOG_BYTES_MIN, SnapshotPolicy};
 pub use member::{FIRST_REMOTE_STREAM, Member, MemberConfig, RuleLevels};
 pub use output::{AppliedEntry, HaltReason, MemberOutput};
-pub use snapshots::{ENTRIES_RETAINED, LOG_BYTES_MIN, SnapshotPolicy};
 pub use state_hashes::StateHash;

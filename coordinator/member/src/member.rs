@@ -24,10 +24,10 @@ use dagmar_replica::{
 use crate::apply::UndispatchedEntry;
 use crate::latency::LatencyTracker;
 use crate::leadership::{Leadership, StreamEvent};
+use crate::log_compaction::{LogCompaction, ReceivedSnapshot, SnapshotPolicy};
 use crate::output::{HaltReason, MemberOutput};
 use crate::pending_reads::{PendingReads, ReadOrigin};
 use crate::queue::{Proposal, ProposalQueue};
-use crate::snapshots::{ReceivedSnapshot, SnapshotPolicy, Snapshots};
 use crate::state_hashes::{StateHash, StateHashes};
 use crate::turn::Turn;
 
@@ -84,7 +84,7 @@ pub struct Member<T, L> {
     pub(crate) pending_reads: PendingReads<L>,
     pub(crate) disk_watchdog: DiskWatchdog,
     pub(crate) latency: LatencyTracker,
-    pub(crate) snapshots: Snapshots,
+    pub(crate) compaction: LogCompaction,
     pub(crate) state_hashes: StateHashes,
     pub(crate) levels: RuleLevels,
     pub(crate) alerts_operator: bool,
@@ -143,7 +143,7 @@ impl<T, L> Member<T, L> {
             pending_reads: PendingReads::new(),
             disk_watchdog: DiskWatchdog::new(tick),
             latency: LatencyTracker::default(),
-            snapshots: Snapshots::new(config.snapshots),
+            compaction: LogCompaction::new(config.snapshots),
             state_hashes: StateHashes::starting_after(base.index),
             levels: RuleLevels::default(),
             alerts_operator: false,
@@ -201,7 +201,7 @@ impl<T, L> Member<T, L> {
 
     /// Reports that the requested snapshot is durable.
     pub fn on_snapshot_saved(&mut self, meta: SnapshotMeta, bytes: u64) {
-        let truncate_before = self.snapshots.on_saved(meta.index, bytes);
+        let truncate_before = self.compaction.on_saved(meta.index, bytes);
         self.replica.on_snapshot_saved(meta);
         self.outputs
             .push_back(MemberOutput::TruncateBefore(truncate_before));
@@ -209,7 +209,7 @@ impl<T, L> Member<T, L> {
 
     /// Requests a snapshot and the removal of all entries before it.
     pub fn purge_log(&mut self) {
-        self.snapshots.request_purge();
+        self.compaction.request_purge();
     }
 
     /// Accepts an event of a worker's stream; dropped unless this replica leads, since followers

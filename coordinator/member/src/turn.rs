@@ -379,7 +379,7 @@ impl<T, L> Member<T, L> {
     }
 
     fn request_snapshot(&mut self) -> bool {
-        if !self.snapshots.start_if_due() {
+        if !self.compaction.start_if_due() {
             return false;
         }
         let index = self.last_applied.index;

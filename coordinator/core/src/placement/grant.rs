@@ -12,24 +12,12 @@ use super::anti_affinity::{AvoidedWorker, ReadyTrial};
 use super::claims::Claim;
 use super::fair_share::{ClusterCapacity, Standing};
 use super::quota::Allocation;
-use super::{SchedulingClass, WaitingClasses, WaitingRun};
+use super::worker_selection::ClassSearch;
+use super::{WaitingClasses, WaitingRun};
 use crate::effect::{ApplyOutput, Effect};
 use crate::rules::EntryContext;
 use crate::state::State;
 use crate::state::lease::LeaseRow;
-use crate::state::worker::WorkerRow;
-
-/// A class that may still place trials in this entry.
-#[derive(Clone)]
-struct ClassSearch {
-    class: u32,
-    /// The next worker to examine: among all workers if the class is new, else among candidates.
-    worker: WorkerNo,
-    /// Workers left to examine in this pass.
-    remaining: u32,
-    /// The second pass, which grants prefetched leases.
-    is_prefetch: bool,
-}
 
 /// A namespace that may still place trials in this entry.
 struct Contender<'a> {
@@ -330,38 +318,6 @@ impl State {
         }
     }
 
-    /// None if the class has examined all workers since they last gained capacity.
-    fn open_search(&self, number: u32) -> Option<ClassSearch> {
-        let workers = self.workers.rows.len() as u32;
-        let candidates = &self.scheduler.candidates;
-        let class = &self.scheduler.classes[number as usize];
-        let (worker, remaining) = if class.needs_full_scan {
-            (WorkerNo(class.cursor.0.checked_rem(workers)?), workers)
-        } else {
-            (*candidates.first()?, candidates.len() as u32)
-        };
-
-        Some(ClassSearch {
-            class: number,
-            worker,
-            remaining,
-            is_prefetch: false,
-        })
-    }
-
-    /// Closes classes without waiting runs, and those whose pool or quota is exhausted. The latter
-    /// miss the workers that become free meanwhile.
-    fn close_searches(&mut self, open: &mut Vec<ClassSearch>) {
-        open.retain(|search| {
-            let is_startable = self.is_startable(search.class);
-            let class = &mut self.scheduler.classes[search.class as usize];
-            if !is_startable {
-                class.needs_full_scan = !class.waiting.is_empty();
-            }
-            is_startable
-        });
-    }
-
     /// Whether processes must end before a trial of the class starts, however idle the workers are.
     pub(super) fn awaits_other_processes(&self, class: u32) -> bool {
         !self.scheduler.has_slot(class) || self.held_after_restore(class).is_some()
@@ -377,7 +333,7 @@ impl State {
     }
 
     /// Whether the class has a ready trial that lacks nothing but a worker.
-    fn is_startable(&self, class: u32) -> bool {
+    pub(super) fn is_startable(&self, class: u32) -> bool {
         !self.scheduler.classes[class as usize].waiting.is_empty() && self.may_lease(class)
     }
 
@@ -402,87 +358,6 @@ impl State {
             )
         });
         (Reverse(class.placement.priority), head)
-    }
-
-    /// Whether the worker takes trials of the class once it has capacity.
-    pub(crate) fn is_usable(&self, worker: &WorkerRow, class: &SchedulingClass) -> bool {
-        worker.is_schedulable(self.leader_epoch)
-            && class.fits(worker)
-            && class.fits_lifetime(worker, self.log_time())
-    }
-
-    /// The number of trials of the class that a worker can take, and whether they get CPUs.
-    pub(super) fn capacity_at(
-        &self,
-        number: u32,
-        worker: WorkerNo,
-        is_prefetch: bool,
-    ) -> Option<(u32, bool)> {
-        let class = &self.scheduler.classes[number as usize];
-        let unclaimed = self.unclaimed_slots(class, worker);
-        let worker = self.workers.get(worker);
-        if !self.is_usable(worker, class)
-            || !self.is_compatible(worker, class)
-            || worker.is_reserved_against(number, class)
-        {
-            return None;
-        }
-
-        let leases_left = self.ruleset.worker_leases.saturating_sub(worker.leases);
-        let capacity = if is_prefetch {
-            let prefetched = worker.leases - worker.charged;
-            class
-                .prefetch_limit(worker.cpu_millis, &self.ruleset)
-                .saturating_sub(prefetched)
-        } else if worker.first_prefetched == 0 {
-            u32::try_from(class.free_slots(worker).min(unclaimed)).unwrap_or(u32::MAX)
-        } else {
-            // Leases prefetched earlier get free CPUs first.
-            0
-        };
-
-        let capacity = capacity
-            .min(leases_left)
-            .min(if class.is_isolated { 1 } else { u32::MAX });
-        (capacity > 0).then_some((capacity, !is_prefetch))
-    }
-
-    /// An isolated trial shares its worker with no other lease.
-    pub(crate) fn is_compatible(&self, worker: &WorkerRow, class: &SchedulingClass) -> bool {
-        worker.leases == 0 || (!class.is_isolated && !self.has_isolated(worker))
-    }
-
-    pub(super) fn has_isolated(&self, worker: &WorkerRow) -> bool {
-        let held = self.leases.live(Fence(worker.first_lease));
-        held.is_some_and(|lease| self.scheduler.classes[lease.class as usize].is_isolated)
-    }
-
-    /// Moves to the next worker; after the last one, to the second pass. False when both are done.
-    fn next_worker(&self, search: &mut ClassSearch) -> bool {
-        search.remaining -= 1;
-        if search.remaining == 0 {
-            if search.is_prefetch {
-                return false;
-            }
-            search.is_prefetch = true;
-            search.remaining = if self.scheduler.classes[search.class as usize].needs_full_scan {
-                self.workers.rows.len() as u32
-            } else {
-                self.scheduler.candidates.len() as u32
-            };
-        }
-
-        search.worker = if self.scheduler.classes[search.class as usize].needs_full_scan {
-            WorkerNo((search.worker.0 + 1) % self.workers.rows.len() as u32)
-        } else {
-            let candidates = &self.scheduler.candidates;
-            let next = candidates
-                .range(WorkerNo(search.worker.0 + 1)..)
-                .next()
-                .or(candidates.first());
-            next.copied().unwrap_or(search.worker)
-        };
-        true
     }
 
     /// Grants leases to the run of `first`: one, or many if no other run or class waits. Returns
@@ -573,85 +448,5 @@ impl State {
         out.effects.push(Effect::Start { worker, fence });
         let mut turn = self.turn(slot, entry, out);
         turn.report_status(row, NodeStatus::Ready, NodeStatus::Leased);
-    }
-
-    /// Reserves the worker that fits best for a class that has waited too long.
-    fn reserve(&mut self, entry: EntryContext) {
-        for number in 0..self.scheduler.classes.len() as u32 {
-            if self.awaits_other_processes(number) {
-                // It needs no worker yet.
-                self.scheduler.classes[number as usize].blocked_since = entry.now;
-            }
-            if !self.is_startable(number) {
-                self.unreserve(number);
-                continue;
-            }
-
-            let class = &self.scheduler.classes[number as usize];
-            if class.reserved.is_some()
-                || entry.now < class.blocked_since + self.ruleset.reserve_after
-            {
-                continue;
-            }
-
-            let leader_epoch = self.leader_epoch;
-            let fits = (0..)
-                .map(WorkerNo)
-                .zip(&self.workers.rows)
-                .filter(|(no, worker)| {
-                    // A worker with a limited lifetime might leave before it has capacity.
-                    let outlives_trial = worker.terminates_at().is_none()
-                        || class.placement.required_lifetime().is_none();
-                    let is_free = worker.is_schedulable(leader_epoch)
-                        && !worker.reserved_for.contains_key(&class.namespace);
-                    is_free
-                        && outlives_trial
-                        && class.fits(worker)
-                        && self.next_trial(number, *no).is_ok()
-                });
-            let best = fits.max_by_key(|(no, worker)| (worker.free_cpu_millis(), Reverse(*no)));
-            if let Some((worker, _)) = best {
-                self.workers
-                    .get_mut(worker)
-                    .reserved_for
-                    .insert(class.namespace.clone(), number);
-                self.scheduler.classes[number as usize].reserved = Some(worker);
-            }
-        }
-    }
-
-    /// The reservation of the one among these classes that has waited longest.
-    fn oldest_reservation(&self, classes: &[u32]) -> Option<Claim> {
-        let row = |class: u32| &self.scheduler.classes[class as usize];
-        self.startable(classes)
-            .filter_map(|class| {
-                Some(Claim {
-                    class,
-                    worker: row(class).reserved?,
-                })
-            })
-            .filter(|claim| self.is_claimable(*claim))
-            .min_by_key(|claim| row(claim.class).blocked_since)
-    }
-
-    /// Ends the reservations of the worker, so that their classes look elsewhere.
-    pub(crate) fn unreserve_worker(&mut self, worker: WorkerNo) {
-        for class in std::mem::take(&mut self.workers.get_mut(worker).reserved_for).into_values() {
-            self.unreserve(class);
-        }
-    }
-
-    /// Ends the reservation. Other classes skipped the reserved worker, so scheduling runs again.
-    fn unreserve(&mut self, class: u32) {
-        let class = &mut self.scheduler.classes[class as usize];
-        let Some(worker) = class.reserved.take() else {
-            return;
-        };
-        self.workers
-            .get_mut(worker)
-            .reserved_for
-            .remove(&class.namespace);
-        self.scheduler.candidates.insert(worker);
-        self.scheduler.is_unfinished = true;
     }
 }

@@ -10,7 +10,9 @@ pub(crate) mod locality;
 pub(crate) mod pool_slots;
 pub(crate) mod quota;
 mod recall;
+mod reservations;
 mod resident_affinity;
+mod worker_selection;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! When a snapshot is due, and snapshots received from a leader.
+//! Log compaction: when a snapshot is due, and how much of the log is truncated behind it.
 
 use dagmar_common::ids::LogIndex;
 use dagmar_coordinator_core::State;
@@ -25,7 +25,7 @@ impl Default for SnapshotPolicy {
 }
 
 #[derive(Debug)]
-pub struct Snapshots {
+pub struct LogCompaction {
     policy: SnapshotPolicy,
     /// Log bytes since the last snapshot was frozen.
     log_bytes: u64,
@@ -47,7 +47,7 @@ pub struct ReceivedSnapshot {
     pub state: State,
 }
 
-impl Snapshots {
+impl LogCompaction {
     pub fn new(policy: SnapshotPolicy) -> Self {
         let log_bytes = 0;
         let last_snapshot_bytes = 0;
@@ -55,7 +55,7 @@ impl Snapshots {
         let is_forced = false;
         let purges_log = false;
         let is_saving = false;
-        Snapshots {
+        LogCompaction {
             policy,
             log_bytes,
             last_snapshot_bytes,
@@ -115,36 +115,36 @@ mod tests {
 
     #[test]
     fn snapshots_are_taken_one_at_a_time_when_the_log_outgrows_the_last() {
-        let mut snapshots = Snapshots::new(SnapshotPolicy {
+        let mut compaction = LogCompaction::new(SnapshotPolicy {
             log_bytes_min: 100,
             entries_retained: 10,
         });
-        assert!(!snapshots.start_if_due());
+        assert!(!compaction.start_if_due());
 
-        snapshots.on_applied(100);
-        assert!(snapshots.start_if_due());
-        snapshots.on_applied(500);
-        assert!(!snapshots.start_if_due(), "one is being saved");
-        assert_eq!(snapshots.on_saved(LogIndex(30), 501), LogIndex(20));
+        compaction.on_applied(100);
+        assert!(compaction.start_if_due());
+        compaction.on_applied(500);
+        assert!(!compaction.start_if_due(), "one is being saved");
+        assert_eq!(compaction.on_saved(LogIndex(30), 501), LogIndex(20));
         assert!(
-            !snapshots.start_if_due(),
+            !compaction.start_if_due(),
             "the last one is larger than the log since"
         );
 
-        snapshots.on_applied(1);
-        assert!(snapshots.start_if_due());
-        snapshots.on_membership_changed();
-        assert!(!snapshots.start_if_due());
-        assert_eq!(snapshots.on_saved(LogIndex(7), 0), LogIndex(0));
-        assert!(snapshots.start_if_due(), "a new member needs it");
+        compaction.on_applied(1);
+        assert!(compaction.start_if_due());
+        compaction.on_membership_changed();
+        assert!(!compaction.start_if_due());
+        assert_eq!(compaction.on_saved(LogIndex(7), 0), LogIndex(0));
+        assert!(compaction.start_if_due(), "a new member needs it");
 
-        snapshots.request_purge();
+        compaction.request_purge();
         assert_eq!(
-            snapshots.on_saved(LogIndex(50), 0),
+            compaction.on_saved(LogIndex(50), 0),
             LogIndex(40),
             "this one started before the purge"
         );
-        assert!(snapshots.start_if_due());
-        assert_eq!(snapshots.on_saved(LogIndex(60), 0), LogIndex(60));
+        assert!(compaction.start_if_due());
+        assert_eq!(compaction.on_saved(LogIndex(60), 0), LogIndex(60));
     }
 }

@@ -1,0 +1,92 @@
+//! Reservations: a class that has waited too long reserves a worker, so that the smaller steps of
+//! its namespace cannot starve it.
+
+use std::cmp::Reverse;
+
+use dagmar_common::ids::WorkerNo;
+
+use super::claims::Claim;
+use crate::rules::EntryContext;
+use crate::state::State;
+
+impl State {
+    /// Reserves the worker that fits best for a class that has waited too long.
+    pub(super) fn reserve(&mut self, entry: EntryContext) {
+        for number in 0..self.scheduler.classes.len() as u32 {
+            if self.awaits_other_processes(number) {
+                // It needs no worker yet.
+                self.scheduler.classes[number as usize].blocked_since = entry.now;
+            }
+            if !self.is_startable(number) {
+                self.unreserve(number);
+                continue;
+            }
+
+            let class = &self.scheduler.classes[number as usize];
+            if class.reserved.is_some()
+                || entry.now < class.blocked_since + self.ruleset.reserve_after
+            {
+                continue;
+            }
+
+            let leader_epoch = self.leader_epoch;
+            let fits = (0..)
+                .map(WorkerNo)
+                .zip(&self.workers.rows)
+                .filter(|(no, worker)| {
+                    // A worker with a limited lifetime might leave before it has capacity.
+                    let outlives_trial = worker.terminates_at().is_none()
+                        || class.placement.required_lifetime().is_none();
+                    let is_free = worker.is_schedulable(leader_epoch)
+                        && !worker.reserved_for.contains_key(&class.namespace);
+                    is_free
+                        && outlives_trial
+                        && class.fits(worker)
+                        && self.next_trial(number, *no).is_ok()
+                });
+            let best = fits.max_by_key(|(no, worker)| (worker.free_cpu_millis(), Reverse(*no)));
+            if let Some((worker, _)) = best {
+                self.workers
+                    .get_mut(worker)
+                    .reserved_for
+                    .insert(class.namespace.clone(), number);
+                self.scheduler.classes[number as usize].reserved = Some(worker);
+            }
+        }
+    }
+
+    /// The reservation of the one among these classes that has waited longest.
+    pub(super) fn oldest_reservation(&self, classes: &[u32]) -> Option<Claim> {
+        let row = |class: u32| &self.scheduler.classes[class as usize];
+        self.startable(classes)
+            .filter_map(|class| {
+                Some(Claim {
+                    class,
+                    worker: row(class).reserved?,
+                })
+            })
+            .filter(|claim| self.is_claimable(*claim))
+            .min_by_key(|claim| row(claim.class).blocked_since)
+    }
+
+    /// Ends the reservations of the worker, so that their classes look elsewhere.
+    pub(crate) fn unreserve_worker(&mut self, worker: WorkerNo) {
+        for class in std::mem::take(&mut self.workers.get_mut(worker).reserved_for).into_values() {
+            self.unreserve(class);
+        }
+    }
+
+    /// Ends the reservation. Other classes skipped the reserved worker, so scheduling runs again.
+    pub(super) fn unreserve(&mut self, class: u32) {
+        let class = &mut self.scheduler.classes[class as usize];
+        let Some(worker) = class.reserved.take() else {
+            return;
+        };
+        self.workers
+            .get_mut(worker)
+            .reserved_for
+            .remove(&class.namespace);
+        self.scheduler.candidates.insert(worker);
+        self.scheduler.is_unfinished = true;
+    }
+}
