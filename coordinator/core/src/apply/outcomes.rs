@@ -59,8 +59,7 @@ impl State {
         self.leases.remove(fence);
         self.leases.record(fence, digest);
         if outcome.status != TrialStatus::Cancelled {
-            self.scheduler.classes[lease.class as usize]
-                .add_sample(outcome.duration, &self.ruleset);
+            self.scheduler.classes[lease.class].add_sample(outcome.duration, &self.ruleset);
         }
 
         out.effects.push(Effect::Recorded { worker, fence });
@@ -87,7 +86,7 @@ impl State {
         entry: EntryContext,
         lease: &LeaseRow,
     ) -> Option<MemoryIncrease> {
-        let class = &self.scheduler.classes[lease.class as usize];
+        let class = &self.scheduler.classes[lease.class];
         let requested = amount_of(&class.placement.amounts, MEMORY);
         let workers = self.workers.rows.iter();
         let workers =

@@ -152,9 +152,7 @@ impl State {
                     run: run.number,
                     slot,
                 };
-                self.scheduler.classes[queue.class as usize]
-                    .waiting
-                    .remove(&head);
+                self.scheduler.classes[queue.class].waiting.remove(&head);
             }
         }
     }

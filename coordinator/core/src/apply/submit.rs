@@ -11,6 +11,7 @@ use dagmar_common::value::Value;
 
 use crate::command::{ImportRun, Payload, StagedPart, SubmitRun};
 use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
+use crate::placement::ClassNo;
 use crate::rules::EntryContext;
 use crate::state::budget::Threshold;
 use crate::state::graph::{DecodedGraph, SharedGraph};
@@ -332,8 +333,8 @@ impl State {
 
 impl RunRow {
     /// Maps the next tasks of the graph, which have these classes, to queues. Adds the missing ones.
-    pub(super) fn add_queues(&mut self, classes: &[u32]) {
-        let mut by_class: BTreeMap<u32, u32> = self
+    pub(super) fn add_queues(&mut self, classes: &[ClassNo]) {
+        let mut by_class: BTreeMap<ClassNo, u32> = self
             .queues
             .iter()
             .map(|queue| queue.class)

@@ -164,9 +164,7 @@ impl State {
             may_run_for: Some(wait),
             ..
         }) = expiry
-            && self.scheduler.classes[lease.class as usize]
-                .guarantees
-                .exclusive
+            && self.scheduler.classes[lease.class].guarantees.exclusive
         {
             self.lost_processes
                 .insert(self.runs.get(lease.slot), lease.node, entry.now + wait);
@@ -189,9 +187,7 @@ impl State {
     ) {
         let run = self.runs.get_mut(lease.slot);
         let crashes = u32::from(run.nodes.get(lease.node).crashes) + u32::from(expiry.is_crash());
-        if crashes < self.ruleset.isolate_after
-            || self.scheduler.classes[lease.class as usize].is_isolated
-        {
+        if crashes < self.ruleset.isolate_after || self.scheduler.classes[lease.class].is_isolated {
             return;
         }
 
@@ -229,7 +225,7 @@ impl State {
         let class = self
             .leases
             .get(fence)
-            .map(|lease| &self.scheduler.classes[lease.class as usize]);
+            .map(|lease| &self.scheduler.classes[lease.class]);
 
         // Another trial may have taken its slot in the pool, or the quota, by now.
         let has_slot = self
@@ -261,7 +257,7 @@ impl State {
         let node = lease.node;
         let class = lease.class;
         self.scheduler.add_lease(class, fence);
-        let class = &self.scheduler.classes[class as usize];
+        let class = &self.scheduler.classes[class];
         self.workers
             .get_mut(worker)
             .link(&mut self.leases, fence, class, has_cpus);

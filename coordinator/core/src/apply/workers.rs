@@ -269,7 +269,7 @@ impl State {
         let since = row.suspended_since(leader_epoch).unwrap_or(entry.now);
         row.readiness = Readiness::Suspended { since };
         for class in std::mem::take(&mut row.reserved_for).into_values() {
-            self.scheduler.classes[class as usize].reserved = None;
+            self.scheduler.classes[class].reserved = None;
         }
     }
 }

@@ -3,6 +3,7 @@
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::time::LogTime;
 
+use super::ClassNo;
 use crate::state::State;
 use crate::state::run::RunRow;
 
@@ -20,7 +21,7 @@ pub(super) struct ReadyTrial {
 /// A worker with free capacity that the waiting trials of a class avoid.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AvoidedWorker {
-    class: u32,
+    class: ClassNo,
     worker: WorkerNo,
     until: LogTime,
 }
@@ -29,10 +30,10 @@ impl State {
     /// The first waiting trial of the class that accepts the worker.
     pub(super) fn next_trial(
         &self,
-        class: u32,
+        class: ClassNo,
         worker: WorkerNo,
     ) -> Result<ReadyTrial, AvoidedWorker> {
-        let trials = self.scheduler.classes[class as usize]
+        let trials = self.scheduler.classes[class]
             .waiting
             .iter()
             .flat_map(|head| {
@@ -63,7 +64,7 @@ impl State {
         &self,
         run: &RunRow,
         row: u32,
-        class: u32,
+        class: ClassNo,
         worker: WorkerNo,
     ) -> Option<LogTime> {
         let avoidance = run.avoidances.get(&row)?;
@@ -71,7 +72,7 @@ impl State {
             .workers
             .iter()
             .position(|failed| *failed == worker)?;
-        let required = &self.scheduler.classes[class as usize];
+        let required = &self.scheduler.classes[class];
         let now = self.log_time();
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
         let has_better = workers.any(|(number, other)| {
@@ -94,7 +95,7 @@ impl State {
             until,
         } in avoided
         {
-            if !self.scheduler.classes[*class as usize].waiting.is_empty() {
+            if !self.scheduler.classes[*class].waiting.is_empty() {
                 self.scheduler.candidates.insert(*worker);
                 self.scheduler.recheck(*until);
             }

@@ -14,9 +14,9 @@ use dagmar_common::graph::amount_of;
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::time::{LogTime, Span};
 
-use super::SchedulingClass;
 use super::fair_share::ClusterCapacity;
 use super::quota::Allocation;
+use super::{ClassNo, SchedulingClass};
 use crate::state::State;
 
 const FIRST_WINDOW: Span = Span::from_secs(10);
@@ -26,7 +26,7 @@ const CLASSES_TRIED_MAX: usize = 8;
 /// The resources for one trial of a class on a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Claim {
-    pub class: u32,
+    pub class: ClassNo,
     pub worker: WorkerNo,
 }
 
@@ -59,14 +59,14 @@ impl Window {
 
 impl State {
     /// Claims a worker for the first of these classes that any worker can run.
-    pub(super) fn claim_worker(&mut self, classes: &[u32], capacity: ClusterCapacity) {
-        let has_claim = |class: &u32| {
+    pub(super) fn claim_worker(&mut self, classes: &[ClassNo], capacity: ClusterCapacity) {
+        let has_claim = |class: &ClassNo| {
             self.scheduler
                 .claims
                 .iter()
                 .any(|claim| claim.class == *class)
         };
-        let mut classes: Vec<u32> = self
+        let mut classes: Vec<ClassNo> = self
             .startable(classes)
             .filter(|class| !has_claim(class))
             .collect();
@@ -90,9 +90,7 @@ impl State {
 
     pub(super) fn add_claim(&mut self, claim: Claim, capacity: ClusterCapacity) {
         if self.idles_beyond_share(claim, capacity) {
-            let namespace = self.scheduler.classes[claim.class as usize]
-                .namespace
-                .clone();
+            let namespace = self.scheduler.classes[claim.class].namespace.clone();
             let now = self.log_time();
             self.scheduler
                 .account_mut(&namespace)
@@ -104,18 +102,17 @@ impl State {
 
     /// Whether other namespaces have to respect this claim now.
     pub(super) fn is_justified(&self, claim: Claim, capacity: ClusterCapacity) -> bool {
-        let namespace = &self.scheduler.classes[claim.class as usize].namespace;
+        let namespace = &self.scheduler.classes[claim.class].namespace;
         let since = self.scheduler.account(namespace).overclaiming_since;
         let is_open = since.is_none_or(|since| Window::at(since, self.log_time()).is_open);
         (is_open || !self.idles_beyond_share(claim, capacity)) && self.fits_beside_own(claim)
     }
 
     fn idles_beyond_share(&self, claim: Claim, capacity: ClusterCapacity) -> bool {
-        let class = &self.scheduler.classes[claim.class as usize];
+        let class = &self.scheduler.classes[claim.class];
         let claims = self.scheduler.claims.iter().copied().chain([claim]);
-        let own = claims.filter(|other| {
-            self.scheduler.classes[other.class as usize].namespace == class.namespace
-        });
+        let own =
+            claims.filter(|other| self.scheduler.classes[other.class].namespace == class.namespace);
         let claimed = own
             .map(|other| self.claimed_by(other))
             .fold(Allocation::default(), Allocation::plus);
@@ -124,7 +121,7 @@ impl State {
     }
 
     fn claimed_by(&self, claim: Claim) -> Allocation {
-        let class = &self.scheduler.classes[claim.class as usize];
+        let class = &self.scheduler.classes[claim.class];
         let mut claimed = class.allocation();
         if class.is_isolated {
             claimed.cpu_millis = self.workers.get(claim.worker).cpu_millis.into();
@@ -134,13 +131,13 @@ impl State {
 
     /// Whether the trial would fit if only other namespaces made room.
     fn fits_beside_own(&self, claim: Claim) -> bool {
-        let class = &self.scheduler.classes[claim.class as usize];
+        let class = &self.scheduler.classes[claim.class];
         let worker = self.workers.get(claim.worker);
         let leases = self
             .leases_of(claim.worker)
             .filter_map(|fence| self.leases.live(fence));
         let running = leases.take_while(|lease| lease.is_charged);
-        let classes = running.map(|lease| &self.scheduler.classes[lease.class as usize]);
+        let classes = running.map(|lease| &self.scheduler.classes[lease.class]);
         let own: Vec<_> = classes
             .filter(|other| other.namespace == class.namespace)
             .collect();
@@ -168,7 +165,7 @@ impl State {
 
     /// Whether a trial of the class starts on the worker once the claimed resources are free.
     pub(super) fn is_claimable(&self, claim: Claim) -> bool {
-        let class = &self.scheduler.classes[claim.class as usize];
+        let class = &self.scheduler.classes[claim.class];
         let worker = self.workers.get(claim.worker);
         self.is_usable(worker, class)
             && !worker.is_reserved_against(claim.class, class)
@@ -183,7 +180,7 @@ impl State {
             .iter()
             .filter(|claim| claim.worker == number);
         let claimants = claims
-            .map(|claim| &self.scheduler.classes[claim.class as usize])
+            .map(|claim| &self.scheduler.classes[claim.class])
             .filter(|claimant| claimant.namespace != class.namespace);
         if claimants.clone().next().is_none() {
             return u64::MAX;

@@ -1,6 +1,8 @@
 //! A scheduling class: a resource requirement, its mean run time, and the runs waiting in it.
 
 use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::{Index, IndexMut};
 
 use dagmar_common::graph::{
     ExecutionGuarantees, GPUS, LIFETIME, MEMORY, PLACEMENT_WILDCARD, Placement, Resources,
@@ -17,6 +19,10 @@ use crate::state::worker::WorkerRow;
 
 /// The fixed-point scale of the mean, in parts per microsecond.
 const MEAN_SCALE: u64 = 16;
+
+/// The position of a [`SchedulingClass`] in the scheduler's list of classes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ClassNo(pub u32);
 
 #[derive(Clone, Debug)]
 pub(crate) struct SchedulingClass {
@@ -165,5 +171,27 @@ impl SchedulingClass {
         u32::try_from(limit)
             .unwrap_or(u32::MAX)
             .min(ruleset.prefetch_leases)
+    }
+}
+
+impl fmt::Display for ClassNo {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(formatter)
+    }
+}
+
+impl Index<ClassNo> for Vec<SchedulingClass> {
+    type Output = SchedulingClass;
+
+    #[inline]
+    fn index(&self, class: ClassNo) -> &SchedulingClass {
+        &self[class.0 as usize]
+    }
+}
+
+impl IndexMut<ClassNo> for Vec<SchedulingClass> {
+    #[inline]
+    fn index_mut(&mut self, class: ClassNo) -> &mut SchedulingClass {
+        &mut self[class.0 as usize]
     }
 }

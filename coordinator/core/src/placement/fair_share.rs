@@ -11,7 +11,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::time::{LogTime, Span};
 
 use super::quota::{Allocation, QuotaResource};
-use super::{Scheduler, WaitingClasses};
+use super::{ClassNo, Scheduler, WaitingClasses};
 use crate::state::State;
 
 /// The share of a namespace of weight 1 that holds all of a resource.
@@ -37,7 +37,7 @@ pub(crate) struct Account {
     pub overclaiming_since: Option<LogTime>,
     pub last_fence: u64,
     /// The class for one of whose trials quota is set aside.
-    pub quota_reserved_for: Option<u32>,
+    pub quota_reserved_for: Option<ClassNo>,
 }
 
 /// What the connected workers offer.
@@ -67,18 +67,18 @@ impl Scheduler {
     }
 
     /// Counts a live lease in its pool and its namespace.
-    pub fn add_lease(&mut self, class: u32, fence: Fence) {
+    pub fn add_lease(&mut self, class: ClassNo, fence: Fence) {
         self.take_slot(class, fence);
-        let class = &self.classes[class as usize];
+        let class = &self.classes[class];
         let account = self.accounts.entry(class.namespace.clone()).or_default();
         account.used = account.used.plus(class.allocation());
         account.leases += 1;
         account.last_fence = fence.0;
     }
 
-    pub fn remove_lease(&mut self, class: u32, fence: Fence) {
+    pub fn remove_lease(&mut self, class: ClassNo, fence: Fence) {
         self.release_slot(class, fence);
-        let class = &self.classes[class as usize];
+        let class = &self.classes[class];
         if let Some(account) = self.accounts.get_mut(&class.namespace) {
             account.used = account.used.minus(class.allocation());
             account.leases -= 1;
@@ -196,8 +196,8 @@ impl State {
 
     /// Makes the lead of each namespace grow until the next entry if another one waits.
     pub(super) fn set_lead_rates(&mut self, waiting: &WaitingClasses, capacity: ClusterCapacity) {
-        let has_worker = |class: u32| {
-            let class = &self.scheduler.classes[class as usize];
+        let has_worker = |class: ClassNo| {
+            let class = &self.scheduler.classes[class];
             self.workers
                 .rows
                 .iter()

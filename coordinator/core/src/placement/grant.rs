@@ -13,7 +13,7 @@ use super::claims::Claim;
 use super::fair_share::{ClusterCapacity, Standing};
 use super::quota::Allocation;
 use super::worker_selection::ClassSearch;
-use super::{WaitingClasses, WaitingRun};
+use super::{ClassNo, WaitingClasses, WaitingRun};
 use crate::effect::{ApplyOutput, Effect};
 use crate::rules::EntryContext;
 use crate::state::State;
@@ -22,7 +22,7 @@ use crate::state::lease::LeaseRow;
 /// A namespace that may still place trials in this entry.
 struct Contender<'a> {
     namespace: &'a Namespace,
-    classes: &'a [u32],
+    classes: &'a [ClassNo],
     open: Vec<ClassSearch>,
     /// Each namespace has its own limit of (class, worker) pairs, which no other can use up.
     pairs: u32,
@@ -44,6 +44,16 @@ struct Round<'a> {
     avoided: Vec<AvoidedWorker>,
     /// Whether classes were left for the next entry.
     has_deferred: bool,
+}
+
+/// A ready trial, and the worker that was chosen for it.
+struct GrantTarget {
+    first: ReadyTrial,
+    worker: WorkerNo,
+    /// The most trials that the worker may get, including `first`.
+    capacity: u32,
+    /// Whether the leases get CPUs now; otherwise they are prefetched.
+    is_charged: bool,
 }
 
 /// What a namespace has done with its turn.
@@ -107,7 +117,7 @@ impl State {
             if round.grants >= self.ruleset.grants {
                 self.scheduler.is_unfinished = true;
                 for search in contenders.iter().flat_map(|contender| &contender.open) {
-                    self.scheduler.classes[search.class as usize].cursor = search.worker;
+                    self.scheduler.classes[search.class].cursor = search.worker;
                 }
                 return;
             }
@@ -148,7 +158,7 @@ impl State {
     fn contender<'a>(
         &self,
         namespace: &'a Namespace,
-        classes: &'a [u32],
+        classes: &'a [ClassNo],
         round: &Round<'_>,
     ) -> Contender<'a> {
         let mut contender = Contender {
@@ -172,7 +182,7 @@ impl State {
         let next = self
             .startable(contender.classes)
             .min_by_key(|class| self.serving_order(*class));
-        let next = next.map(|class| self.scheduler.classes[class as usize].allocation());
+        let next = next.map(|class| self.scheduler.classes[class].allocation());
         contender.standing = self.standing(
             contender.namespace,
             contender.claimed,
@@ -221,11 +231,11 @@ impl State {
                 return TurnResult::Granted;
             }
 
-            self.scheduler.classes[search.class as usize].needs_full_scan = false;
+            self.scheduler.classes[search.class].needs_full_scan = false;
             if contender.pairs >= self.ruleset.schedule_pairs {
                 // The next entry searches only the remaining classes, so all get their turn.
                 for search in open.drain(..) {
-                    self.scheduler.classes[search.class as usize].needs_full_scan = true;
+                    self.scheduler.classes[search.class].needs_full_scan = true;
                     round.has_deferred = true;
                 }
             }
@@ -243,7 +253,7 @@ impl State {
         out: &mut ApplyOutput,
     ) -> bool {
         let class = search.class;
-        let (trial, (capacity, is_charged)) = loop {
+        let (trial, capacity) = loop {
             if let Some(capacity) = self.capacity_at(class, search.worker, search.is_prefetch)
                 && (!search.is_prefetch || self.may_prefetch(class, search.worker, round.waiting))
             {
@@ -257,20 +267,29 @@ impl State {
                 return false;
             }
         };
-        let local_worker = if is_charged {
-            self.best_by_resident(trial, class)
-                .or_else(|| self.best_by_locality(trial, class))
+        let is_charged = !search.is_prefetch;
+        let preferred = if is_charged {
+            self.preferred_worker(trial, class)
         } else {
             None
         };
-
-        let allowed = u32::try_from(self.quota_slots(class, Allocation::default()));
-        let allowed = allowed
+        let quota_slots = self.quota_slots(class, Allocation::default());
+        let allowed = u32::try_from(quota_slots)
             .unwrap_or(u32::MAX)
             .min(self.ruleset.grants - round.grants);
-        let capacity = local_worker.map_or(capacity.min(allowed), |_| 1);
-        let target = (local_worker.unwrap_or(search.worker), capacity, is_charged);
-        round.grants += self.grant_run((class, trial), target, is_only_class, round, out);
+        let (worker, capacity) = match preferred {
+            // The preference holds for this trial only.
+            Some(worker) => (worker, 1),
+            None => (search.worker, capacity.min(allowed)),
+        };
+
+        let target = GrantTarget {
+            first: trial,
+            worker,
+            capacity,
+            is_charged,
+        };
+        round.grants += self.grant_run(class, target, is_only_class, round, out);
         true
     }
 
@@ -294,7 +313,7 @@ impl State {
             if key == queue.key {
                 continue;
             }
-            let class = &mut self.scheduler.classes[queue.class as usize];
+            let class = &mut self.scheduler.classes[queue.class];
             if let Some(leases) = queue.key {
                 class.waiting.remove(&WaitingRun {
                     leases,
@@ -319,13 +338,13 @@ impl State {
     }
 
     /// Whether processes must end before a trial of the class starts, however idle the workers are.
-    pub(super) fn awaits_other_processes(&self, class: u32) -> bool {
+    pub(super) fn awaits_other_processes(&self, class: ClassNo) -> bool {
         !self.scheduler.has_slot(class) || self.held_after_restore(class).is_some()
     }
 
     /// The time until which the class waits for the exclusive processes of the old cluster.
-    pub(crate) fn held_after_restore(&self, class: u32) -> Option<LogTime> {
-        let is_exclusive = self.scheduler.classes[class as usize].guarantees.exclusive;
+    pub(crate) fn held_after_restore(&self, class: ClassNo) -> Option<LogTime> {
+        let is_exclusive = self.scheduler.classes[class].guarantees.exclusive;
         if !is_exclusive {
             return None;
         }
@@ -333,11 +352,11 @@ impl State {
     }
 
     /// Whether the class has a ready trial that lacks nothing but a worker.
-    pub(super) fn is_startable(&self, class: u32) -> bool {
-        !self.scheduler.classes[class as usize].waiting.is_empty() && self.may_lease(class)
+    pub(super) fn is_startable(&self, class: ClassNo) -> bool {
+        !self.scheduler.classes[class].waiting.is_empty() && self.may_lease(class)
     }
 
-    pub(super) fn startable(&self, classes: &[u32]) -> impl Iterator<Item = u32> {
+    pub(super) fn startable(&self, classes: &[ClassNo]) -> impl Iterator<Item = ClassNo> {
         classes
             .iter()
             .copied()
@@ -345,8 +364,8 @@ impl State {
     }
 
     /// The place of a class among the waiting classes of its namespace; lower ones come first.
-    pub(super) fn serving_order(&self, number: u32) -> impl Ord + use<> {
-        let class = &self.scheduler.classes[number as usize];
+    pub(super) fn serving_order(&self, number: ClassNo) -> impl Ord + use<> {
+        let class = &self.scheduler.classes[number];
         let head = class.waiting.first().map(|head| {
             let run = self.runs.get(head.slot);
             (
@@ -360,49 +379,55 @@ impl State {
         (Reverse(class.placement.priority), head)
     }
 
-    /// Grants leases to the run of `first`: one, or many if no other run or class waits. Returns
-    /// how many, where a task that is costly to bind for its worker counts as several.
+    /// Grants leases to the run of the target's trial: one, or many if no other run or class waits.
+    /// Returns how many, where a task that is costly to bind for its worker counts as several.
     fn grant_run(
         &mut self,
-        (number, first): (u32, ReadyTrial),
-        (worker, capacity, is_charged): (WorkerNo, u32, bool),
+        number: ClassNo,
+        target: GrantTarget,
         is_only_class: bool,
         round: &Round<'_>,
         out: &mut ApplyOutput,
     ) -> u32 {
+        let GrantTarget {
+            first,
+            worker,
+            capacity,
+            is_charged,
+        } = target;
         let entry = round.entry;
-        let weight_of = |state: &State, trial: ReadyTrial| {
-            1 + state
-                .runs
-                .get(trial.slot)
-                .binding_units(trial.row, &state.ruleset)
-        };
 
-        let class = &mut self.scheduler.classes[number as usize];
+        let class = &mut self.scheduler.classes[number];
         let is_uncontended = is_only_class && class.waiting.len() == 1 && class.pool.is_none();
         class.blocked_since = entry.now;
         self.unreserve(number);
         let count = if is_uncontended { capacity } else { 1 };
         self.grant(first, number, worker, is_charged, entry, out);
         let mut granted = 1;
-        let mut weight = weight_of(self, first);
+        let mut weight = self.grant_weight(first);
         while granted < count
             && round.grants + weight < self.ruleset.grants
             && let Ok(trial) = self.next_trial(number, worker)
         {
             self.grant(trial, number, worker, is_charged, entry, out);
             granted += 1;
-            weight += weight_of(self, trial);
+            weight += self.grant_weight(trial);
         }
         self.requeue_run(first.slot, entry);
         weight
+    }
+
+    /// How much a trial counts towards the limit on grants in one entry.
+    fn grant_weight(&self, trial: ReadyTrial) -> u32 {
+        let run = self.runs.get(trial.slot);
+        1 + run.binding_units(trial.row, &self.ruleset)
     }
 
     /// Grants one lease.
     fn grant(
         &mut self,
         ReadyTrial { slot, row }: ReadyTrial,
-        class: u32,
+        class: ClassNo,
         worker: WorkerNo,
         is_charged: bool,
         entry: EntryContext,
@@ -440,7 +465,7 @@ impl State {
             },
         );
         self.scheduler.add_lease(class, fence);
-        let class = &self.scheduler.classes[class as usize];
+        let class = &self.scheduler.classes[class];
         self.workers
             .get_mut(worker)
             .link(&mut self.leases, fence, class, is_charged);

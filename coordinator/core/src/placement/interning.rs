@@ -8,7 +8,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 
-use super::SchedulingClass;
+use super::{ClassNo, SchedulingClass};
 use crate::exceeded::{LimitExceeded, NamespaceLimit};
 use crate::state::State;
 
@@ -56,7 +56,7 @@ impl State {
         namespace: &Namespace,
         tasks: &[Task],
         now: LogTime,
-    ) -> Result<Vec<u32>, LimitExceeded> {
+    ) -> Result<Vec<ClassNo>, LimitExceeded> {
         // Number the distinct requirements.
         let mut missing = BTreeMap::new();
         let mut positions = Vec::with_capacity(tasks.len());
@@ -65,9 +65,9 @@ impl State {
             positions.push(*missing.entry(Requirements::of_task(task)).or_insert(next));
         }
 
-        let mut classes = vec![0; missing.len()];
+        let mut classes = vec![ClassNo(0); missing.len()];
         let mut others = BTreeSet::new();
-        for (number, class) in (0..).zip(&self.scheduler.classes) {
+        for (number, class) in (0..).map(ClassNo).zip(&self.scheduler.classes) {
             if class.namespace != *namespace {
                 continue;
             }
@@ -102,12 +102,12 @@ impl State {
             let class = requirements.into_class(namespace, now);
             classes[position] = match unused.pop_first() {
                 Some(number) => {
-                    self.scheduler.classes[number as usize] = class;
+                    self.scheduler.classes[number] = class;
                     number
                 }
                 None => {
                     self.scheduler.classes.push(class);
-                    self.scheduler.classes.len() as u32 - 1
+                    ClassNo(self.scheduler.classes.len() as u32 - 1)
                 }
             };
         }
@@ -119,7 +119,7 @@ impl State {
     }
 
     /// Those of the classes to which nothing in the state refers.
-    fn unused_classes(&self, mut classes: BTreeSet<u32>) -> BTreeSet<u32> {
+    fn unused_classes(&self, mut classes: BTreeSet<ClassNo>) -> BTreeSet<ClassNo> {
         let scheduler = &self.scheduler;
         let queues = self
             .runs
@@ -134,7 +134,7 @@ impl State {
         for class in queues.chain(claims).chain(quotas) {
             classes.remove(&class);
         }
-        classes.retain(|class| scheduler.classes[*class as usize].reserved.is_none());
+        classes.retain(|class| scheduler.classes[*class].reserved.is_none());
         classes
     }
 }

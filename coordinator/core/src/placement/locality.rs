@@ -13,6 +13,7 @@ use dagmar_common::lease::OutputValue;
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 
+use super::ClassNo;
 use super::anti_affinity::ReadyTrial;
 use crate::query::scope;
 use crate::state::State;
@@ -52,7 +53,11 @@ impl State {
 
     /// Among the workers with capacity that the trial does not avoid, chooses the one with the most
     /// bytes of its inputs. None if no worker has any.
-    pub(super) fn best_by_locality(&mut self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
+    pub(super) fn best_by_locality(
+        &mut self,
+        trial: ReadyTrial,
+        class: ClassNo,
+    ) -> Option<WorkerNo> {
         if !self.has_several_workers() || self.file_holders.is_empty() {
             return None;
         }

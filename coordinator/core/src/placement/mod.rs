@@ -17,7 +17,7 @@ mod worker_selection;
 use std::collections::{BTreeMap, BTreeSet};
 
 use claims::Claim;
-pub(crate) use class::{SchedulingClass, WaitingRun};
+pub(crate) use class::{ClassNo, SchedulingClass, WaitingRun};
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::time::LogTime;
@@ -25,7 +25,7 @@ use fair_share::Account;
 use pool_slots::Pools;
 
 /// The classes that have ready trials at the start of a round.
-type WaitingClasses = BTreeMap<Namespace, Vec<u32>>;
+type WaitingClasses = BTreeMap<Namespace, Vec<ClassNo>>;
 
 /// All classes, and where the last entry stopped scheduling.
 #[derive(Clone, Debug, Default)]
@@ -48,7 +48,7 @@ pub(crate) struct Scheduler {
 
 impl Scheduler {
     /// The class with the same requirements whose trials run in isolation.
-    pub fn intern_isolated(&mut self, class: u32, now: LogTime) -> u32 {
+    pub fn intern_isolated(&mut self, class: ClassNo, now: LogTime) -> ClassNo {
         let SchedulingClass {
             namespace,
             resources,
@@ -56,7 +56,7 @@ impl Scheduler {
             pool,
             placement,
             ..
-        } = &self.classes[class as usize];
+        } = &self.classes[class];
         let pool = pool.clone();
         let placement = placement.clone();
         let base = SchedulingClass::new(namespace.clone(), *resources, *guarantees, now);
@@ -69,7 +69,7 @@ impl Scheduler {
     }
 
     /// The class with the same requirements, but more memory.
-    pub fn intern_with_memory(&mut self, class: u32, memory: u64, now: LogTime) -> u32 {
+    pub fn intern_with_memory(&mut self, class: ClassNo, memory: u64, now: LogTime) -> ClassNo {
         let SchedulingClass {
             namespace,
             resources,
@@ -77,7 +77,7 @@ impl Scheduler {
             pool,
             placement,
             ..
-        } = &self.classes[class as usize];
+        } = &self.classes[class];
         let pool = pool.clone();
         let placement = placement.with_memory(memory);
         let base = SchedulingClass::new(namespace.clone(), *resources, *guarantees, now);
@@ -88,7 +88,7 @@ impl Scheduler {
         })
     }
 
-    fn intern_class(&mut self, new_class: SchedulingClass) -> u32 {
+    fn intern_class(&mut self, new_class: SchedulingClass) -> ClassNo {
         let is_same_class = |class: &SchedulingClass| {
             let key =
                 |class: &SchedulingClass| (class.resources, class.guarantees, class.is_isolated);
@@ -103,7 +103,7 @@ impl Scheduler {
             self.classes.push(new_class);
             self.classes.len() - 1
         });
-        index as u32
+        ClassNo(index as u32)
     }
 
     /// Copies the classes without what is derived from the runs.
@@ -138,14 +138,13 @@ impl Scheduler {
 
     fn waiting_classes(&self) -> WaitingClasses {
         let mut waiting = WaitingClasses::new();
-        for (number, class) in (0..)
-            .zip(&self.classes)
-            .filter(|(_, class)| !class.waiting.is_empty())
-        {
-            waiting
-                .entry(class.namespace.clone())
-                .or_default()
-                .push(number);
+        for (number, class) in (0..).map(ClassNo).zip(&self.classes) {
+            if !class.waiting.is_empty() {
+                waiting
+                    .entry(class.namespace.clone())
+                    .or_default()
+                    .push(number);
+            }
         }
         waiting
     }
@@ -155,7 +154,7 @@ impl Scheduler {
         self.recheck_at = Some(self.recheck_at.map_or(at, |previous| previous.min(at)));
     }
 
-    pub fn cpu_millis(&self, class: u32) -> u32 {
-        self.classes[class as usize].cpu_millis()
+    pub fn cpu_millis(&self, class: ClassNo) -> u32 {
+        self.classes[class].cpu_millis()
     }
 }

@@ -7,7 +7,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 
-use super::{Scheduler, SchedulingClass};
+use super::{ClassNo, Scheduler, SchedulingClass};
 use crate::state::per_namespace::PerNamespace;
 
 #[derive(Clone, Debug, Default)]
@@ -73,15 +73,15 @@ impl Pools {
 
 impl Scheduler {
     /// True if the class has no pool, or its pool has a free slot.
-    pub fn has_slot(&self, class: u32) -> bool {
+    pub fn has_slot(&self, class: ClassNo) -> bool {
         let SchedulingClass {
             namespace, pool, ..
-        } = &self.classes[class as usize];
+        } = &self.classes[class];
         pool.as_ref()
             .is_none_or(|pool| self.pools.free_slots(namespace, pool) > 0)
     }
 
-    pub fn take_slot(&mut self, class: u32, fence: Fence) {
+    pub fn take_slot(&mut self, class: ClassNo, fence: Fence) {
         if let Some(usage) = self.usage_of(class) {
             usage.leases.insert(fence);
             usage.was_resized = false;
@@ -89,17 +89,17 @@ impl Scheduler {
     }
 
     /// Keeps the slot of a lost exclusive trial until its process has certainly stopped.
-    pub fn keep_slot_until(&mut self, class: u32, until: LogTime) {
+    pub fn keep_slot_until(&mut self, class: ClassNo, until: LogTime) {
         if let Some(usage) = self.usage_of(class) {
             usage.lost_until.push(until);
         }
     }
 
-    pub fn release_slot(&mut self, class: u32, fence: Fence) {
-        let Some(pool) = self.classes[class as usize].pool.clone() else {
+    pub fn release_slot(&mut self, class: ClassNo, fence: Fence) {
+        let Some(pool) = self.classes[class].pool.clone() else {
             return;
         };
-        let namespace = &self.classes[class as usize].namespace.clone();
+        let namespace = &self.classes[class].namespace.clone();
         if let Some(usage) = self.pools.usage[namespace].get_mut(&pool) {
             usage.leases.remove(&fence);
         }
@@ -139,8 +139,8 @@ impl Scheduler {
         self.pools.sizes[namespace].contains_key(name)
     }
 
-    fn usage_of(&mut self, class: u32) -> Option<&mut PoolUsage> {
-        let class = &self.classes[class as usize];
+    fn usage_of(&mut self, class: ClassNo) -> Option<&mut PoolUsage> {
+        let class = &self.classes[class];
         let pool = class.pool.clone()?;
         Some(self.pools.usage[&class.namespace].entry(pool).or_default())
     }

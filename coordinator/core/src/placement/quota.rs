@@ -3,6 +3,7 @@
 use dagmar_common::namespace::{Namespace, Quota};
 use dagmar_common::time::LogTime;
 
+use super::ClassNo;
 use crate::state::State;
 
 /// A resource that quotas limit and that namespaces share.
@@ -91,12 +92,12 @@ impl QuotaUsage {
 
 impl State {
     /// Whether a trial of the class lacks nothing but a worker.
-    pub(crate) fn may_lease(&self, class: u32) -> bool {
+    pub(crate) fn may_lease(&self, class: ClassNo) -> bool {
         !self.awaits_other_processes(class) && self.quota_slots(class, Allocation::default()) > 0
     }
 
     /// The number of further trials of the class that its quota allows, after `planned`.
-    pub(crate) fn quota_slots(&self, class: u32, planned: Allocation) -> u64 {
+    pub(crate) fn quota_slots(&self, class: ClassNo, planned: Allocation) -> u64 {
         let slots = self
             .quotas_of(class)
             .map(|quota| quota.free().saturating_sub(planned.of(quota.resource)) / quota.needed);
@@ -104,7 +105,7 @@ impl State {
     }
 
     /// The quota that allows no further trial of the class; preferably one that never will.
-    pub(crate) fn exhausted_quota(&self, class: u32) -> Option<QuotaUsage> {
+    pub(crate) fn exhausted_quota(&self, class: ClassNo) -> Option<QuotaUsage> {
         let exhausted = self
             .quotas_of(class)
             .filter(|quota| quota.free() < quota.needed);
@@ -112,9 +113,9 @@ impl State {
     }
 
     /// The quotas on the resources that the class needs.
-    pub(crate) fn quotas_of(&self, number: u32) -> impl Iterator<Item = QuotaUsage> {
+    pub(crate) fn quotas_of(&self, number: ClassNo) -> impl Iterator<Item = QuotaUsage> {
         let classes = &self.scheduler.classes;
-        let class = &classes[number as usize];
+        let class = &classes[number];
         let quota = self.namespaces.quota(&class.namespace);
         QuotaResource::ALL.into_iter().filter_map(move |resource| {
             let limit = resource.limit(&quota)?;
@@ -126,8 +127,7 @@ impl State {
                 resource,
                 limit,
                 used: account.used.of(resource),
-                reserved: reserved
-                    .map_or(0, |other| classes[other as usize].allocation().of(resource)),
+                reserved: reserved.map_or(0, |other| classes[other].allocation().of(resource)),
                 needed,
             })
         })
@@ -135,10 +135,15 @@ impl State {
 
     /// Sets quota aside for the one among a namespace's `waiting` classes that has waited too long
     /// for it. Otherwise smaller steps would use up whatever becomes free.
-    pub(super) fn reserve_quota(&mut self, namespace: &Namespace, waiting: &[u32], now: LogTime) {
-        let class = |number: u32| &self.scheduler.classes[number as usize];
+    pub(super) fn reserve_quota(
+        &mut self,
+        namespace: &Namespace,
+        waiting: &[ClassNo],
+        now: LogTime,
+    ) {
+        let class = |number: ClassNo| &self.scheduler.classes[number];
         let previous = self.scheduler.account(namespace).quota_reserved_for;
-        let is_overdue = |number: &u32| {
+        let is_overdue = |number: &ClassNo| {
             let class = class(*number);
             !class.waiting.is_empty()
                 && now >= class.blocked_since + self.ruleset.reserve_after

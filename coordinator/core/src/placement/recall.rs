@@ -3,7 +3,7 @@
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::Namespace;
 
-use super::WaitingClasses;
+use super::{ClassNo, WaitingClasses};
 use crate::effect::{ApplyOutput, Effect};
 use crate::state::State;
 use crate::state::lease::LeaseRow;
@@ -25,11 +25,11 @@ impl State {
     /// rivals for the worker may have any. Under a quota, it would take the place of a running one.
     pub(super) fn may_prefetch(
         &self,
-        class: u32,
+        class: ClassNo,
         worker: WorkerNo,
         waiting: &WaitingClasses,
     ) -> bool {
-        let namespace = &self.scheduler.classes[class as usize].namespace;
+        let namespace = &self.scheduler.classes[class].namespace;
         let worker = self.workers.get(worker);
         self.namespaces.quota(namespace).cpu_millis.is_none()
             && self
@@ -55,7 +55,7 @@ impl State {
 
     fn prefetching_namespace(&self, worker: &WorkerRow) -> Option<&Namespace> {
         let (_, lease) = self.prefetched(worker).next()?;
-        Some(&self.scheduler.classes[lease.class as usize].namespace)
+        Some(&self.scheduler.classes[lease.class].namespace)
     }
 
     /// Whether another namespace has a ready trial that could run on the worker.
@@ -67,7 +67,7 @@ impl State {
     ) -> bool {
         let others = waiting.iter().filter(|(other, _)| *other != namespace);
         let mut classes = others.flat_map(|(_, classes)| self.startable(classes));
-        classes.any(|class| self.is_usable(worker, &self.scheduler.classes[class as usize]))
+        classes.any(|class| self.is_usable(worker, &self.scheduler.classes[class]))
     }
 
     /// Recalls the latest leases that the most loaded worker has prefetched, as many as the
@@ -115,7 +115,7 @@ impl State {
         let mut fence = Fence(self.workers.get(from).last_lease);
         while let Some(lease) = self.leases.get(fence).filter(|lease| !lease.is_charged) {
             let cpu_millis = self.scheduler.cpu_millis(lease.class);
-            let class = &self.scheduler.classes[lease.class as usize];
+            let class = &self.scheduler.classes[lease.class];
             let idle = self.workers.get(to);
             let fits = class.fits(idle) && class.fits_lifetime(idle, now);
             if u64::from(cpu_millis) > capacity || !fits {

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 
 use dagmar_common::ids::WorkerNo;
 
+use super::ClassNo;
 use super::claims::Claim;
 use crate::rules::EntryContext;
 use crate::state::State;
@@ -12,17 +13,17 @@ use crate::state::State;
 impl State {
     /// Reserves the worker that fits best for a class that has waited too long.
     pub(super) fn reserve(&mut self, entry: EntryContext) {
-        for number in 0..self.scheduler.classes.len() as u32 {
+        for number in (0..self.scheduler.classes.len() as u32).map(ClassNo) {
             if self.awaits_other_processes(number) {
                 // It needs no worker yet.
-                self.scheduler.classes[number as usize].blocked_since = entry.now;
+                self.scheduler.classes[number].blocked_since = entry.now;
             }
             if !self.is_startable(number) {
                 self.unreserve(number);
                 continue;
             }
 
-            let class = &self.scheduler.classes[number as usize];
+            let class = &self.scheduler.classes[number];
             if class.reserved.is_some()
                 || entry.now < class.blocked_since + self.ruleset.reserve_after
             {
@@ -50,14 +51,14 @@ impl State {
                     .get_mut(worker)
                     .reserved_for
                     .insert(class.namespace.clone(), number);
-                self.scheduler.classes[number as usize].reserved = Some(worker);
+                self.scheduler.classes[number].reserved = Some(worker);
             }
         }
     }
 
     /// The reservation of the one among these classes that has waited longest.
-    pub(super) fn oldest_reservation(&self, classes: &[u32]) -> Option<Claim> {
-        let row = |class: u32| &self.scheduler.classes[class as usize];
+    pub(super) fn oldest_reservation(&self, classes: &[ClassNo]) -> Option<Claim> {
+        let row = |class: ClassNo| &self.scheduler.classes[class];
         self.startable(classes)
             .filter_map(|class| {
                 Some(Claim {
@@ -77,8 +78,8 @@ impl State {
     }
 
     /// Ends the reservation. Other classes skipped the reserved worker, so scheduling runs again.
-    pub(super) fn unreserve(&mut self, class: u32) {
-        let class = &mut self.scheduler.classes[class as usize];
+    pub(super) fn unreserve(&mut self, class: ClassNo) {
+        let class = &mut self.scheduler.classes[class];
         let Some(worker) = class.reserved.take() else {
             return;
         };

@@ -6,6 +6,7 @@
 
 use dagmar_common::ids::WorkerNo;
 
+use super::ClassNo;
 use super::anti_affinity::ReadyTrial;
 use crate::state::State;
 use crate::state::run::RunRow;
@@ -30,7 +31,7 @@ impl RunRow {
 impl State {
     /// Among the workers with capacity that the trial does not avoid, chooses the one that has run
     /// its function last.
-    pub(super) fn best_by_resident(&self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
+    pub(super) fn best_by_resident(&self, trial: ReadyTrial, class: ClassNo) -> Option<WorkerNo> {
         let run = self.runs.get(trial.slot);
         let function = run
             .graph

@@ -6,14 +6,15 @@
 
 use dagmar_common::ids::{Fence, WorkerNo};
 
-use super::SchedulingClass;
+use super::anti_affinity::ReadyTrial;
+use super::{ClassNo, SchedulingClass};
 use crate::state::State;
 use crate::state::worker::WorkerRow;
 
 /// A class that may still place trials in this entry.
 #[derive(Clone)]
 pub(super) struct ClassSearch {
-    pub class: u32,
+    pub class: ClassNo,
     /// The next worker to examine: among all workers if the class is new, else among candidates.
     pub worker: WorkerNo,
     /// Workers left to examine in this pass.
@@ -24,10 +25,10 @@ pub(super) struct ClassSearch {
 
 impl State {
     /// None if the class has examined all workers since they last gained capacity.
-    pub(super) fn open_search(&self, number: u32) -> Option<ClassSearch> {
+    pub(super) fn open_search(&self, number: ClassNo) -> Option<ClassSearch> {
         let workers = self.workers.rows.len() as u32;
         let candidates = &self.scheduler.candidates;
-        let class = &self.scheduler.classes[number as usize];
+        let class = &self.scheduler.classes[number];
         let (worker, remaining) = if class.needs_full_scan {
             (WorkerNo(class.cursor.0.checked_rem(workers)?), workers)
         } else {
@@ -42,12 +43,12 @@ impl State {
         })
     }
 
-    /// Closes classes without waiting runs, and those whose pool or quota is exhausted. The latter
-    /// miss the workers that become free meanwhile.
+    /// Ends the searches of classes that cannot start a trial. A class that waits for its pool or
+    /// quota misses the workers that become free meanwhile, so its next search is a full scan.
     pub(super) fn close_searches(&mut self, open: &mut Vec<ClassSearch>) {
         open.retain(|search| {
             let is_startable = self.is_startable(search.class);
-            let class = &mut self.scheduler.classes[search.class as usize];
+            let class = &mut self.scheduler.classes[search.class];
             if !is_startable {
                 class.needs_full_scan = !class.waiting.is_empty();
             }
@@ -63,14 +64,14 @@ impl State {
                 return false;
             }
             search.is_prefetch = true;
-            search.remaining = if self.scheduler.classes[search.class as usize].needs_full_scan {
+            search.remaining = if self.scheduler.classes[search.class].needs_full_scan {
                 self.workers.rows.len() as u32
             } else {
                 self.scheduler.candidates.len() as u32
             };
         }
 
-        search.worker = if self.scheduler.classes[search.class as usize].needs_full_scan {
+        search.worker = if self.scheduler.classes[search.class].needs_full_scan {
             WorkerNo((search.worker.0 + 1) % self.workers.rows.len() as u32)
         } else {
             let candidates = &self.scheduler.candidates;
@@ -83,6 +84,16 @@ impl State {
         true
     }
 
+    /// A worker with capacity that has the trial's resident process or, failing that, its inputs.
+    pub(super) fn preferred_worker(
+        &mut self,
+        trial: ReadyTrial,
+        class: ClassNo,
+    ) -> Option<WorkerNo> {
+        self.best_by_resident(trial, class)
+            .or_else(|| self.best_by_locality(trial, class))
+    }
+
     /// Whether the worker takes trials of the class once it has capacity.
     pub(crate) fn is_usable(&self, worker: &WorkerRow, class: &SchedulingClass) -> bool {
         worker.is_schedulable(self.leader_epoch)
@@ -90,14 +101,14 @@ impl State {
             && class.fits_lifetime(worker, self.log_time())
     }
 
-    /// The number of trials of the class that a worker can take, and whether they get CPUs.
+    /// The number of trials of the class that a worker can take; None instead of 0.
     pub(super) fn capacity_at(
         &self,
-        number: u32,
+        number: ClassNo,
         worker: WorkerNo,
         is_prefetch: bool,
-    ) -> Option<(u32, bool)> {
-        let class = &self.scheduler.classes[number as usize];
+    ) -> Option<u32> {
+        let class = &self.scheduler.classes[number];
         let unclaimed = self.unclaimed_slots(class, worker);
         let worker = self.workers.get(worker);
         if !self.is_usable(worker, class)
@@ -120,10 +131,9 @@ impl State {
             0
         };
 
-        let capacity = capacity
-            .min(leases_left)
-            .min(if class.is_isolated { 1 } else { u32::MAX });
-        (capacity > 0).then_some((capacity, !is_prefetch))
+        let class_limit = if class.is_isolated { 1 } else { u32::MAX };
+        let allowed = capacity.min(leases_left).min(class_limit);
+        (allowed > 0).then_some(allowed)
     }
 
     /// An isolated trial shares its worker with no other lease.
@@ -133,6 +143,6 @@ impl State {
 
     pub(super) fn has_isolated(&self, worker: &WorkerRow) -> bool {
         let held = self.leases.live(Fence(worker.first_lease));
-        held.is_some_and(|lease| self.scheduler.classes[lease.class as usize].is_isolated)
+        held.is_some_and(|lease| self.scheduler.classes[lease.class].is_isolated)
     }
 }

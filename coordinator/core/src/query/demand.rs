@@ -8,6 +8,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::time::Span;
 
 use super::wait_reasons::{UnschedulableReason, unschedulable_reason};
+use crate::placement::ClassNo;
 use crate::placement::quota::Allocation;
 use crate::state::State;
 use crate::state::run::RunRow;
@@ -53,7 +54,7 @@ impl State {
         for ((slot, index), steps) in self.waiting_trials() {
             let run = self.runs.get(slot);
             let number = run.queues[index].class;
-            let class = &self.scheduler.classes[number as usize];
+            let class = &self.scheduler.classes[number];
             let time_limit = longest_time_limit(run, index);
             let placement = class.placement.clone().with_lifetime(None);
             let placement = Placement {
@@ -99,7 +100,7 @@ impl State {
                 // More workers do not help the steps that a quota or a pool holds back.
                 let planned = planned.entry(&run.namespace).or_default();
                 let mut steps = u64::from(queue.len).min(self.quota_slots(queue.class, *planned));
-                if let Some(pool) = &self.scheduler.classes[queue.class as usize].pool {
+                if let Some(pool) = &self.scheduler.classes[queue.class].pool {
                     let all = || u64::from(self.scheduler.pools.free_slots(&run.namespace, pool));
                     let free = free_slots.entry((&run.namespace, pool)).or_insert_with(all);
                     steps = steps.min(*free);
@@ -107,7 +108,7 @@ impl State {
                 }
 
                 if steps > 0 {
-                    let step = self.scheduler.classes[queue.class as usize].allocation();
+                    let step = self.scheduler.classes[queue.class].allocation();
                     *planned = planned.plus(step.times(steps));
                     waiting.insert((slot, index), steps);
                 }
@@ -126,11 +127,11 @@ impl State {
         waiting
     }
 
-    fn unavailable_workers(&self, class: u32) -> UnavailableWorkers {
+    fn unavailable_workers(&self, class: ClassNo) -> UnavailableWorkers {
         let mut unavailable = UnavailableWorkers::default();
         for (_, worker) in self
             .workers
-            .serving(&self.scheduler.classes[class as usize].namespace)
+            .serving(&self.scheduler.classes[class].namespace)
         {
             let count = match unschedulable_reason(self, worker, class) {
                 UnschedulableReason::Suspended { .. } | UnschedulableReason::Lost => {

@@ -62,7 +62,7 @@ impl State {
             .iter()
             .flat_map(|worker| self.prefetched(worker))
         {
-            let class = &self.scheduler.classes[lease.class as usize];
+            let class = &self.scheduler.classes[lease.class];
             let Some(status) = all.get_mut(&class.namespace) else {
                 continue;
             };

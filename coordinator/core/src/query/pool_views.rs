@@ -31,9 +31,7 @@ impl NamespaceView<'_> {
             .collect();
         let queues = self.runs().flat_map(|view| &view.run.queues);
         for queue in queues.filter(|queue| queue.key.is_some()) {
-            let pool = self.state.scheduler.classes[queue.class as usize]
-                .pool
-                .as_ref();
+            let pool = self.state.scheduler.classes[queue.class].pool.as_ref();
             if let Some(pool) = pool.filter(|pool| !pool.is_mutex) {
                 *waiting.entry(&pool.name).or_default() += u64::from(queue.len);
             }

@@ -10,8 +10,8 @@ use dagmar_common::record::{ApprovalPrompt, NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, Span};
 
 use super::RunningTrials;
-use crate::placement::SchedulingClass;
 use crate::placement::quota::QuotaUsage;
+use crate::placement::{ClassNo, SchedulingClass};
 use crate::state::State;
 use crate::state::node::{NONE, NodeFlags};
 use crate::state::run::RunRow;
@@ -440,7 +440,7 @@ fn lease_reason(
 ) -> Option<WaitReason> {
     let fence = Fence(run.nodes.get(row).fence);
     let lease = state.leases.live(fence)?;
-    let class = &state.scheduler.classes[lease.class as usize];
+    let class = &state.scheduler.classes[lease.class];
     let has_started = running.contains(fence);
     if let Some(pool) = &class.pool
         && !has_started
@@ -542,7 +542,7 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
         return reasons.push(reason);
     }
 
-    let class = &state.scheduler.classes[number as usize];
+    let class = &state.scheduler.classes[number];
     reasons.push(workers_reason(state, run, row, number));
     if shares_workers(state, &run.namespace, class) {
         reasons.push(WaitReason::FairShare {
@@ -567,8 +567,8 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
 }
 
 /// Why a ready step of this class is not leased, however idle the workers are.
-fn withheld_reason(state: &State, run: &RunRow, row: u32, class: u32) -> Option<WaitReason> {
-    if let Some(pool) = &state.scheduler.classes[class as usize].pool
+fn withheld_reason(state: &State, run: &RunRow, row: u32, class: ClassNo) -> Option<WaitReason> {
+    if let Some(pool) = &state.scheduler.classes[class].pool
         && !state.scheduler.has_slot(class)
     {
         let attempt = run.earlier_attempts(row) + u32::from(run.nodes.get(row).failed_attempts) + 1;
@@ -586,8 +586,8 @@ fn withheld_reason(state: &State, run: &RunRow, row: u32, class: u32) -> Option<
 }
 
 /// Why each worker does not take a ready step of the class with this number.
-fn workers_reason(state: &State, run: &RunRow, row: u32, number: u32) -> WaitReason {
-    let class = &state.scheduler.classes[number as usize];
+fn workers_reason(state: &State, run: &RunRow, row: u32, number: ClassNo) -> WaitReason {
+    let class = &state.scheduler.classes[number];
     let mut workers = Vec::new();
     for (no, worker) in state.workers.serving(&run.namespace) {
         let reason = unschedulable_reason(state, worker, number);
@@ -634,9 +634,9 @@ fn steps_ahead(run: &RunRow, row: u32) -> u32 {
 pub(super) fn unschedulable_reason(
     state: &State,
     worker: &WorkerRow,
-    number: u32,
+    number: ClassNo,
 ) -> UnschedulableReason {
-    let class = &state.scheduler.classes[number as usize];
+    let class = &state.scheduler.classes[number];
     let now = state.log_time();
     if let Some(since) = worker.suspended_since(state.leader_epoch) {
         UnschedulableReason::Suspended { since }
@@ -725,7 +725,7 @@ pub fn unschedulable_steps(state: &State, run: RunNo) -> Vec<(Arc<str>, WaitReas
     let run = state.runs.get(slot);
     let mut steps = Vec::new();
     for (index, queue) in run.queues.iter().enumerate() {
-        let class = &state.scheduler.classes[queue.class as usize];
+        let class = &state.scheduler.classes[queue.class];
         if let Some(quota) = state
             .exhausted_quota(queue.class)
             .filter(QuotaUsage::is_too_small)

@@ -132,7 +132,7 @@ impl State {
     pub(crate) fn lost_after(&self, worker: WorkerNo, fence: Fence) -> Span {
         let worker_setting = self.workers.get(worker).lost_after;
         let lease = self.leases.get(fence);
-        let class = lease.map(|lease| &self.scheduler.classes[lease.class as usize]);
+        let class = lease.map(|lease| &self.scheduler.classes[lease.class]);
         let time_limit = class.and_then(|class| class.placement.required_lifetime());
         time_limit.map_or(worker_setting, |limit| {
             worker_setting.min(limit.max(self.ruleset.lost_after_min))
@@ -204,11 +204,8 @@ impl State {
     /// Live leases of `exclusive` and `idempotent: false` trials.
     pub fn guarded_leases(&self) -> Vec<Fence> {
         let live = self.leases.iter().filter(|(_, lease)| lease.is_live);
-        let guarded = live.filter(|(_, row)| {
-            !self.scheduler.classes[row.class as usize]
-                .guarantees
-                .is_none()
-        });
+        let guarded =
+            live.filter(|(_, row)| !self.scheduler.classes[row.class].guarantees.is_none());
         guarded.map(|(fence, _)| fence).collect()
     }
 
@@ -221,7 +218,7 @@ impl State {
             .get(fence)
             .filter(|row| !row.is_live && row.worker == worker);
         lease.is_some_and(|lease| {
-            let guarantees = self.scheduler.classes[lease.class as usize].guarantees;
+            let guarantees = self.scheduler.classes[lease.class].guarantees;
             guarantees.is_none() && self.runs.get(lease.slot).stop.is_none()
         })
     }
@@ -238,7 +235,7 @@ impl State {
             run: run.number,
             task: run.locate(lease.node),
             is_cancelled: is_cancelling || run.stop.is_some(),
-            is_isolated: self.scheduler.classes[lease.class as usize].is_isolated,
+            is_isolated: self.scheduler.classes[lease.class].is_isolated,
         })
     }
 }

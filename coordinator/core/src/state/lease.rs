@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use dagmar_common::ids::{Fence, WorkerNo};
 
 use super::cow_table::{Column, Freeze, Page};
+use crate::placement::ClassNo;
 
 /// The bits above this one hold the restore epoch of a fence, those below a counter.
 const EPOCH_SHIFT: u32 = 48;
@@ -22,7 +23,7 @@ pub(crate) const RECORDED_OUTCOMES_MAX: u64 = 1 << 16;
 pub(crate) struct LeaseRow {
     pub slot: u32,
     pub node: u32,
-    pub class: u32,
+    pub class: ClassNo,
     pub worker: WorkerNo,
     pub is_live: bool,
     /// Whether it occupies CPUs of its worker; otherwise it was prefetched.

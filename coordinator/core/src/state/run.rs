@@ -22,6 +22,7 @@ use super::imported::ImportedSteps;
 use super::node::{NONE, NodeFlags, NodeRow, NodeSummary};
 use super::run_quota::RunQuotaStatus;
 use super::trial::TrialRow;
+use crate::placement::ClassNo;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoredContext {
@@ -167,7 +168,7 @@ pub(crate) enum StopReason {
 /// Ready nodes of one run and one class, first come first served.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadyQueue {
-    pub class: u32,
+    pub class: ClassNo,
     pub head: u32,
     pub tail: u32,
     pub len: u32,
@@ -248,7 +249,7 @@ impl fmt::Display for StopReason {
 }
 
 impl ReadyQueue {
-    pub fn new(class: u32) -> Self {
+    pub fn new(class: ClassNo) -> Self {
         ReadyQueue {
             class,
             head: NONE,
@@ -354,7 +355,7 @@ impl RunRow {
     }
 
     /// The ready nodes of a class, in the order of their queue.
-    pub fn ready_rows(&self, class: u32) -> impl Iterator<Item = u32> {
+    pub fn ready_rows(&self, class: ClassNo) -> impl Iterator<Item = u32> {
         let is_row = |row: &u32| *row != NONE;
         let first = self
             .queues

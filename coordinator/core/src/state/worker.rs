@@ -11,7 +11,7 @@ use dagmar_common::time::{LogTime, Span};
 use dagmar_common::usage::Enforcement;
 
 use super::lease::Leases;
-use crate::placement::SchedulingClass;
+use crate::placement::{ClassNo, SchedulingClass};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workers {
@@ -48,7 +48,7 @@ pub(crate) struct WorkerRow {
     pub first_prefetched: u64,
     /// The class for which each namespace has reserved the worker; none of its other classes is
     /// placed here meanwhile.
-    pub reserved_for: BTreeMap<Namespace, u32>,
+    pub reserved_for: BTreeMap<Namespace, ClassNo>,
     /// Gets no new leases. Set and cleared by `Drain` alone, never by a hello.
     pub is_draining: bool,
     /// Why the worker gets no new leases, according to its latest hello.
@@ -151,7 +151,7 @@ impl WorkerRow {
     }
 
     /// Whether the namespace of this class has reserved the worker for another class.
-    pub fn is_reserved_against(&self, number: u32, class: &SchedulingClass) -> bool {
+    pub fn is_reserved_against(&self, number: ClassNo, class: &SchedulingClass) -> bool {
         self.reserved_for
             .get(&class.namespace)
             .is_some_and(|reserved| *reserved != number)
@@ -218,7 +218,7 @@ impl WorkerRow {
         }
 
         if is_charged {
-            let class = &classes[class as usize];
+            let class = &classes[class.0 as usize];
             self.charged -= 1;
             self.used_cpu_millis -= u64::from(class.cpu_millis());
             for (name, amount) in &class.placement.amounts {
@@ -236,7 +236,7 @@ impl WorkerRow {
             let Some(row) = leases.get_mut(Fence(self.first_prefetched)) else {
                 return;
             };
-            let class = &classes[row.class as usize];
+            let class = &classes[row.class.0 as usize];
             if class.free_slots(self) == 0 {
                 return;
             }
@@ -258,7 +258,7 @@ impl WorkerRow {
             && lease.is_charged
             && lease.previous == previous
         {
-            for (name, amount) in &classes[lease.class as usize].placement.amounts {
+            for (name, amount) in &classes[lease.class.0 as usize].placement.amounts {
                 *self.used_resources.entry(name.clone()).or_default() += amount;
             }
             previous = fence.0;

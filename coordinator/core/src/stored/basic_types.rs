@@ -10,6 +10,7 @@ use dagmar_common::ids::{
 use dagmar_common::time::{LogTime, Span, WallTime};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
+use crate::placement::ClassNo;
 use crate::state::cow_table::Column;
 
 /// Stores a struct as a sequence of its fields. Their order is the stored format and never changes.
@@ -116,6 +117,7 @@ macro_rules! wrapped {
 
 unsigned!(u8, u32, u64);
 wrapped!(
+    ClassNo,
     ClusterId,
     RunNo,
     WorkerNo,

@@ -128,7 +128,7 @@ impl State {
             .chain(leases)
             .chain(claims)
             .chain(reserved);
-        classes.all(|class| (class as usize) < self.scheduler.classes.len())
+        classes.all(|class| (class.0 as usize) < self.scheduler.classes.len())
     }
 
     /// Rebuilds everything that is derived from the stored rows.
@@ -150,7 +150,7 @@ impl State {
         for (slot, run) in self.runs.live() {
             for queue in &run.queues {
                 if let Some(leases) = queue.key {
-                    let class = &mut self.scheduler.classes[queue.class as usize];
+                    let class = &mut self.scheduler.classes[queue.class];
                     class.waiting.insert(WaitingRun {
                         leases,
                         run: run.number,

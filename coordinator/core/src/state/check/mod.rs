@@ -17,7 +17,7 @@ use super::node::NodeFlags;
 use super::request::Requests;
 use super::timer::TimerEvent;
 use super::worker::WorkerRow;
-use crate::placement::WaitingRun;
+use crate::placement::{ClassNo, WaitingRun};
 
 /// Returns an error with this text unless the condition holds.
 macro_rules! holds {
@@ -74,7 +74,7 @@ impl State {
     fn check_pools(&self) -> Result<(), String> {
         let mut holders: BTreeMap<_, BTreeSet<Fence>> = BTreeMap::new();
         for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
-            let class = &self.scheduler.classes[lease.class as usize];
+            let class = &self.scheduler.classes[lease.class];
             if let Some(pool) = &class.pool {
                 holders
                     .entry((&class.namespace, pool))
@@ -281,7 +281,7 @@ impl State {
             holds!(previous < fence, "fence {fence} is linked after {previous}");
             leases += 1;
             recalled += u32::from(lease.is_recalled);
-            has_isolated |= self.scheduler.classes[lease.class as usize].is_isolated;
+            has_isolated |= self.scheduler.classes[lease.class].is_isolated;
             if lease.is_charged {
                 holds!(
                     first_prefetched == 0,
@@ -333,7 +333,7 @@ impl State {
     }
 
     fn check_schedule(&self) -> Result<(), String> {
-        let mut waiting: BTreeMap<u32, BTreeSet<WaitingRun>> = BTreeMap::new();
+        let mut waiting: BTreeMap<ClassNo, BTreeSet<WaitingRun>> = BTreeMap::new();
         for (slot, run) in self.runs.live() {
             holds!(!run.is_touched, "run {} is touched", run.number);
             let may_run = run.is_live() && run.may_start();
@@ -356,7 +356,7 @@ impl State {
             }
         }
 
-        for (number, class) in (0..).zip(&self.scheduler.classes) {
+        for (number, class) in (0..).map(ClassNo).zip(&self.scheduler.classes) {
             let expected = waiting.remove(&number).unwrap_or_default();
             holds!(
                 class.waiting == expected,
@@ -385,11 +385,11 @@ impl State {
     }
 
     /// Finds a worker that could run a trial of the class now.
-    fn find_idle_worker(&self, class: u32) -> Option<WorkerNo> {
+    fn find_idle_worker(&self, class: ClassNo) -> Option<WorkerNo> {
         if !self.may_lease(class) {
             return None;
         }
-        let required = &self.scheduler.classes[class as usize];
+        let required = &self.scheduler.classes[class];
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
         let is_avoided = |number| {
             self.scheduler.recheck_at.is_some() && self.scheduler.candidates.contains(&number)

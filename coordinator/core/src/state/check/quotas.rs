@@ -11,7 +11,7 @@ impl State {
     pub(super) fn check_accounts(&self) -> Result<(), String> {
         let mut held: BTreeMap<_, (Allocation, u64)> = BTreeMap::new();
         for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
-            let class = &self.scheduler.classes[lease.class as usize];
+            let class = &self.scheduler.classes[lease.class];
             let namespace = &self.runs.get(lease.slot).namespace;
             holds!(
                 class.namespace == *namespace,
