@@ -101,19 +101,20 @@ impl Alerts {
         self.outbox.values().any(|rows| rows.contains_key(&number))
     }
 
-    /// Adds a delivery. A namespace with `capacity` of them loses the oldest one of the recipient
-    /// that has the most, so that a failing notifier cannot displace the alerts of another.
+    /// Adds a delivery. If the namespace already has `capacity` deliveries, the oldest in its
+    /// longest queue is dropped, so that a failing notifier cannot displace the alerts of another.
     pub(crate) fn push(
         &mut self,
-        (recipient, event): (Recipient, Option<AlertEvent>),
+        recipient: Recipient,
+        event: Option<AlertEvent>,
         alert: Arc<Alert>,
         capacity: u32,
     ) {
         let queues = self
             .outbox
             .iter()
-            .filter(|((owner, _), _)| *owner == alert.namespace);
-        let queues = queues.map(|(_, rows)| rows);
+            .filter(|((owner, _), _)| *owner == alert.namespace)
+            .map(|(_, rows)| rows);
         if queues.clone().map(BTreeMap::len).sum::<usize>() >= capacity as usize
             && let Some(longest) = queues.max_by_key(|rows| rows.len())
             && let Some(&oldest) = longest.keys().next()
@@ -144,8 +145,10 @@ impl Alerts {
 
     /// Returns whether it was being watched.
     pub(crate) fn unwatch(&mut self, watched: &Watched) -> bool {
-        let removed = self.deadlines.remove_entry(watched);
-        removed.is_some_and(|(watched, deadline)| self.by_deadline.remove(&(deadline, watched)))
+        let Some((watched, deadline)) = self.deadlines.remove_entry(watched) else {
+            return false;
+        };
+        self.by_deadline.remove(&(deadline, watched))
     }
 
     /// Takes the earliest of the deadlines that have passed at `wall`.
@@ -159,7 +162,7 @@ impl Alerts {
         self.by_deadline.pop_first()
     }
 
-    /// The log time at which the next deadline passes, given that of the last entry.
+    /// The log time at which the next deadline passes, if the last entry was at `now`.
     pub(crate) fn next_deadline(&self, now: LogTime) -> Option<LogTime> {
         self.by_deadline
             .first()

@@ -318,8 +318,8 @@ impl Command {
         }
     }
 
-    /// The namespace in which the names of this command are looked up. That of a submission is in
-    /// its context.
+    /// The namespace in which the names of this command are looked up. None for a submission, whose
+    /// namespace is in its encoded context.
     pub(crate) fn namespace(&self) -> Option<&Namespace> {
         match self {
             Command::Stage { namespace, .. }
@@ -346,8 +346,7 @@ impl Command {
     /// Estimates the command's encoded size in bytes; at least half of the actual size.
     pub fn estimated_size(&self) -> usize {
         const FIXED_BYTES: usize = 64;
-        const FENCE_BYTES: usize = 10;
-        let fences_size = |count: usize| count * FENCE_BYTES;
+
         FIXED_BYTES
             + match self {
                 // A few bytes for each constant.
@@ -377,15 +376,7 @@ impl Command {
                     run.as_str().len() + by.as_ref().map_or(0, String::len)
                 }
                 Command::RetryStep(retry) => retry.run.as_str().len() + retry.path.len(),
-                Command::Hello(hello) => {
-                    let label = |(key, value): &(String, String)| key.len() + value.len() + 2;
-                    let labels: usize = hello.labels.iter().map(label).sum();
-                    let resource = |(name, _): &(String, u64)| name.len() + 9;
-                    let resources: usize = hello.resources.iter().map(resource).sum();
-                    let reason = hello.unhealthy_reason.as_ref().map_or(0, String::len);
-                    let text_size = hello.name.len() + hello.binary_version.len() + reason;
-                    text_size + labels + resources + fences_size(hello.held.len())
-                }
+                Command::Hello(hello) => hello.estimated_size(),
                 Command::Namespace { .. } => DESCRIPTION_BYTES_MAX,
                 Command::WorkerReady { reacquire, .. } => fences_size(reacquire.len()),
                 Command::WorkerLost {
@@ -411,6 +402,25 @@ impl Command {
                 Command::AuditChange(record) => record.estimated_size(),
                 Command::Audit(records) => records.iter().map(AuditRecord::estimated_size).sum(),
             }
+    }
+}
+
+fn fences_size(count: usize) -> usize {
+    const FENCE_BYTES: usize = 10;
+    count * FENCE_BYTES
+}
+
+impl WorkerHello {
+    fn estimated_size(&self) -> usize {
+        let labels: usize = self
+            .labels
+            .iter()
+            .map(|(key, value)| key.len() + value.len() + 2)
+            .sum();
+        let resources: usize = self.resources.iter().map(|(name, _)| name.len() + 9).sum();
+        let reason = self.unhealthy_reason.as_ref().map_or(0, String::len);
+        let text_size = self.name.len() + self.binary_version.len() + reason;
+        text_size + labels + resources + fences_size(self.held.len())
     }
 }
 

@@ -205,9 +205,9 @@ impl Ruleset {
             level,
             ..Ruleset::baseline()
         };
-        overrides
-            .iter()
-            .try_for_each(|(id, number)| ruleset.set(*id, *number))?;
+        for (id, number) in overrides {
+            ruleset.set(*id, *number)?;
+        }
         rule_level::is_supported(level).then_some(ruleset)
     }
 }

@@ -119,12 +119,12 @@ impl<T, L> Member<T, L> {
             match outcome {
                 ProposalOutcome::Applied => {
                     let replies = tickets.into_iter().zip(self.applied.replies.drain(..));
-                    self.outputs.extend(replies.filter_map(|(ticket, reply)| {
-                        Some(MemberOutput::Reply {
-                            ticket: ticket?,
-                            reply,
-                        })
-                    }));
+                    for (ticket, reply) in replies {
+                        if let Some(ticket) = ticket {
+                            self.outputs
+                                .push_back(MemberOutput::Reply { ticket, reply });
+                        }
+                    }
                 }
                 ProposalOutcome::Dropped | ProposalOutcome::Unknown => self.reply_dropped(tickets),
             }

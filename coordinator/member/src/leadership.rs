@@ -96,24 +96,26 @@ impl Leadership {
     pub fn start(
         &mut self,
         boot: BootTime,
-        (log_time, ruleset): (LogTime, Ruleset),
+        log_time: LogTime,
+        ruleset: Ruleset,
         local_worker: Option<(StreamNo, WorkerHello)>,
     ) -> (Vec<Command>, Option<(StreamNo, Session)>) {
         self.clock = Some(LogClock::new(log_time, boot));
         self.level = ruleset.level;
         let mut commands = vec![Command::LeaderUp(Box::new(ruleset))];
-        let ready = local_worker.map(|(stream, hello)| {
-            let now = self.now(boot);
-            let session =
-                self.leader
-                    .open_local_session(now, stream, hello.worker, hello.incarnation);
-            commands.push(Command::Hello(WorkerHello {
-                local_session: Some(session),
-                ..hello
-            }));
-            (stream, session)
-        });
-        (commands, ready)
+        let Some((stream, hello)) = local_worker else {
+            return (commands, None);
+        };
+
+        let now = self.now(boot);
+        let session = self
+            .leader
+            .open_local_session(now, stream, hello.worker, hello.incarnation);
+        commands.push(Command::Hello(WorkerHello {
+            local_session: Some(session),
+            ..hello
+        }));
+        (commands, Some((stream, session)))
     }
 
     /// When the leader must next be polled. If proposals are `is_blocked`, a due deadline waits until

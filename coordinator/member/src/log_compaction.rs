@@ -49,20 +49,14 @@ pub struct ReceivedSnapshot {
 
 impl LogCompaction {
     pub fn new(policy: SnapshotPolicy) -> Self {
-        let log_bytes = 0;
-        let last_snapshot_bytes = 0;
-        let retained = policy.entries_retained;
-        let is_forced = false;
-        let purges_log = false;
-        let is_saving = false;
         LogCompaction {
             policy,
-            log_bytes,
-            last_snapshot_bytes,
-            is_forced,
-            purges_log,
-            retained,
-            is_saving,
+            log_bytes: 0,
+            last_snapshot_bytes: 0,
+            is_forced: false,
+            purges_log: false,
+            retained: policy.entries_retained,
+            is_saving: false,
         }
     }
 

@@ -184,7 +184,7 @@ impl<T, L> Member<T, L> {
         self.queue.push(Proposal { command, ticket });
     }
 
-    /// Asks for a linearizable read of the state, answered by [`MemberOutput::Client`].
+    /// Asks for a linearizable read of the state, answered by [`MemberOutput::ReadReady`].
     pub fn read(&mut self, ticket: L) {
         self.pending_reads
             .request(&mut self.replica, ReadOrigin::Client(ticket));
@@ -313,11 +313,12 @@ impl<T, L> Member<T, L> {
 
     /// When `next_output` must be called again even if no input arrives.
     pub fn next_wakeup(&self, now: BootTime) -> BootTime {
-        let leadership = self.leadership.as_ref();
-        let blocked = self.is_blocked();
-        let leadership =
-            leadership.map(|leadership| leadership.next_wakeup(&self.state, now, blocked));
-        leadership.map_or(self.next_tick, |at| at.min(self.next_tick))
+        let Some(leadership) = &self.leadership else {
+            return self.next_tick;
+        };
+        leadership
+            .next_wakeup(&self.state, now, self.is_blocked())
+            .min(self.next_tick)
     }
 
     pub fn has_proposals(&self) -> bool {

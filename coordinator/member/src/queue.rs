@@ -103,21 +103,20 @@ impl<T> ProposalQueue<T> {
 
     /// Removes the commands that need a level above `level`, and returns their tickets.
     pub fn remove_unsupported(&mut self, level: u32) -> Vec<T> {
-        let mut keeps_last = true;
-        let is_supported = |proposal: &Proposal<T>| {
+        let mut refused = Vec::new();
+        let mut is_supported = true;
+        for proposal in std::mem::take(&mut self.waiting) {
+            // An attached proposal stays or goes with the proposal before it.
             if !proposal.is_attached() {
-                keeps_last = proposal.command.level() <= level;
+                is_supported = proposal.command.level() <= level;
             }
-            keeps_last
-        };
-
-        let (supported, unsupported): (_, VecDeque<_>) =
-            self.waiting.drain(..).partition(is_supported);
-        self.waiting = supported;
-        unsupported
-            .into_iter()
-            .filter_map(|proposal| proposal.ticket)
-            .collect()
+            if is_supported {
+                self.waiting.push_back(proposal);
+            } else if let Some(ticket) = proposal.ticket {
+                refused.push(ticket);
+            }
+        }
+        refused
     }
 
     /// Empties the queue when this replica cannot propose; the clients retry at the leader.

@@ -40,8 +40,9 @@ impl StateHashes {
             .current
             .map(|hash| state.hash_into(applied.hash_into(hash)));
         if index.0.is_multiple_of(BLOCK_ENTRIES) {
-            self.retained
-                .extend(self.current.map(|hash| StateHash { index, hash }));
+            if let Some(hash) = self.current {
+                self.retained.push_back(StateHash { index, hash });
+            }
             if self.retained.len() > HASHES_RETAINED {
                 self.retained.pop_front();
             }

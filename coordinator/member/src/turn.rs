@@ -27,7 +27,7 @@ pub struct Turn {
 
 impl<T, L> Member<T, L> {
     /// Returns the next action for the shell; None when the member waits for an input or for its
-    /// [time](Self::wakes_at). Perform each action before asking for the next.
+    /// [time](Self::next_wakeup). Perform each action before asking for the next.
     pub fn next_output(&mut self, now: Now) -> Option<MemberOutput<T, L>> {
         self.now = now;
         loop {
@@ -119,34 +119,30 @@ impl<T, L> Member<T, L> {
             return false;
         }
 
-        let local_worker = self.local_worker.as_mut().map(|worker| {
+        let mut local_worker = None;
+        if let Some(worker) = &mut self.local_worker {
             self.local_stream_count += 1;
             // The attempts left by an earlier process are reported once.
             let held = std::mem::take(&mut worker.held);
-            (
-                StreamNo(self.local_stream_count),
-                WorkerHello {
-                    held,
-                    ..worker.clone()
-                },
-            )
-        });
+            let hello = WorkerHello {
+                held,
+                ..worker.clone()
+            };
+            local_worker = Some((StreamNo(self.local_stream_count), hello));
+        }
 
         // The level never decreases: all members support the level of the log.
-        let ruleset = Ruleset::at_level(self.levels.common.max(self.state.level()));
-        let ruleset = Ruleset {
-            alerts_operator: self.alerts_operator,
-            ..ruleset
-        };
-        let base = (
-            self.state.log_time(),
-            ruleset.with_state_limit(self.state_limit),
-        );
-        let (commands, ready) = leadership.start(self.now.boot, base, local_worker);
+        let mut ruleset = Ruleset::at_level(self.levels.common.max(self.state.level()))
+            .with_state_limit(self.state_limit);
+        ruleset.alerts_operator = self.alerts_operator;
+
+        let (commands, ready) =
+            leadership.start(self.now.boot, self.state.log_time(), ruleset, local_worker);
         self.queue.push_front_all(commands);
-        let ready =
-            ready.map(|(stream, session)| MemberOutput::LocalWorkerReady { stream, session });
-        self.outputs.extend(ready);
+        if let Some((stream, session)) = ready {
+            self.outputs
+                .push_back(MemberOutput::LocalWorkerReady { stream, session });
+        }
         true
     }
 
@@ -267,19 +263,16 @@ impl<T, L> Member<T, L> {
 
     /// Rejects queued commands that a member at a lower level does not support.
     fn refuse_unsupported(&mut self) {
-        let leadership = self
-            .leadership
-            .as_ref()
-            .filter(|leadership| leadership.has_started());
-        if let Some(level) = leadership
-            .map(Leadership::level)
-            .filter(|level| *level < self.levels.own)
-        {
-            let refused = self.queue.remove_unsupported(level).into_iter();
-            self.outputs.extend(refused.map(|ticket| {
-                let reply = Reply::Refused(Refusal::UnsupportedByReplicas);
-                MemberOutput::Reply { ticket, reply }
-            }));
+        let Some(leadership) = &self.leadership else {
+            return;
+        };
+        if !leadership.has_started() || leadership.level() >= self.levels.own {
+            return;
+        }
+        for ticket in self.queue.remove_unsupported(leadership.level()) {
+            let reply = Reply::Refused(Refusal::UnsupportedByReplicas);
+            self.outputs
+                .push_back(MemberOutput::Reply { ticket, reply });
         }
     }
 

@@ -1,4 +1,4 @@
-//! Seeded jitter for election timeouts; that of raft-rs is not deterministic.
+//! Seeded jitter for election timeouts; the jitter in raft-rs is not deterministic.
 
 use crate::config::ELECTION_TICKS;
 

@@ -214,14 +214,6 @@ impl Replica {
             return id;
         }
 
-        let read_counters = |node: &RawNode<LogTail>| {
-            (
-                node.raft.pending_read_count(),
-                node.raft.ready_read_count(),
-                node.raft.msgs.len(),
-            )
-        };
-
         let before = read_counters(&self.node);
         self.node.read_index(context);
         // Without a leader, or before the leader has committed in its term, raft drops reads
@@ -451,4 +443,13 @@ fn role_state_of(node: &RawNode<LogTail>) -> RoleState {
         term: Term(raft.term),
         role,
     }
+}
+
+/// Counters of which at least one changes when raft accepts a read.
+fn read_counters(node: &RawNode<LogTail>) -> [usize; 3] {
+    [
+        node.raft.pending_read_count(),
+        node.raft.ready_read_count(),
+        node.raft.msgs.len(),
+    ]
 }

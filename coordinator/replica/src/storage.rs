@@ -19,8 +19,9 @@ pub(crate) const TAIL_BYTES_MAX: usize = 16 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 24;
 
 pub(crate) struct LogTail {
-    /// Index and term right before the first entry.
-    base: (u64, u64),
+    /// The index and the term of the entry right before the first one in memory.
+    base_index: u64,
+    base_term: u64,
     entries: VecDeque<Entry>,
     snapshot: SnapshotMeta,
     /// The hard state that raft reads once, when it starts.
@@ -36,7 +37,8 @@ impl LogTail {
             entries,
         } = recovered;
         let mut tail = LogTail {
-            base: (base.index.0, base.term.0),
+            base_index: base.index.0,
+            base_term: base.term.0,
             entries: entries.iter().map(to_raft).collect(),
             snapshot: base,
             initial: hard_state,
@@ -46,10 +48,11 @@ impl LogTail {
         if tail
             .entries
             .front()
-            .is_some_and(|first| first.index <= tail.base.0)
+            .is_some_and(|first| first.index <= tail.base_index)
             && let Some(first) = tail.entries.pop_front()
         {
-            tail.base = (first.index, first.term);
+            tail.base_index = first.index;
+            tail.base_term = first.term;
         }
         tail.compact();
         tail
@@ -58,7 +61,7 @@ impl LogTail {
     /// Appends entries of a `Ready`, which replace the log from the first one's index on.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
-        let start = self.base.0;
+        let start = self.base_index;
         let end = self.last();
         assert!(
             start < first.index && first.index <= end + 1,
@@ -72,7 +75,8 @@ impl LogTail {
     /// Replaces everything by a snapshot from the leader.
     pub(crate) fn install(&mut self, snapshot: SnapshotMeta) {
         self.entries.clear();
-        self.base = (snapshot.index.0, snapshot.term.0);
+        self.base_index = snapshot.index.0;
+        self.base_term = snapshot.term.0;
         self.snapshot = snapshot;
     }
 
@@ -85,11 +89,11 @@ impl LogTail {
     }
 
     pub(crate) fn first_in_memory(&self) -> LogIndex {
-        LogIndex(self.base.0 + 1)
+        LogIndex(self.base_index + 1)
     }
 
     fn compact(&mut self) {
-        let covered = self.snapshot.index.0.saturating_sub(self.base.0) as usize;
+        let covered = self.snapshot.index.0.saturating_sub(self.base_index) as usize;
         let member_count =
             self.snapshot.membership.voters.len() + self.snapshot.membership.learners.len();
         let (entries_max, bytes_max) = if member_count <= 1 {
@@ -99,24 +103,22 @@ impl LogTail {
         };
 
         let mut bytes = 0;
-        let retained = self
-            .entries
-            .iter()
-            .take(covered)
-            .rev()
-            .take(entries_max)
-            .take_while(|entry| {
-                bytes += entry.data.len() + ENTRY_OVERHEAD_BYTES;
-                bytes <= bytes_max
-            })
-            .count();
+        let mut retained = 0;
+        for entry in self.entries.iter().take(covered).rev().take(entries_max) {
+            bytes += entry.data.len() + ENTRY_OVERHEAD_BYTES;
+            if bytes > bytes_max {
+                break;
+            }
+            retained += 1;
+        }
         if let Some(last_dropped) = self.entries.drain(..covered - retained).next_back() {
-            self.base = (last_dropped.index, last_dropped.term);
+            self.base_index = last_dropped.index;
+            self.base_term = last_dropped.term;
         }
     }
 
     fn last(&self) -> u64 {
-        self.base.0 + self.entries.len() as u64
+        self.base_index + self.entries.len() as u64
     }
 }
 
@@ -142,14 +144,14 @@ impl Storage for LogTail {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.base.0 {
+        if low <= self.base_index {
             return Err(Error::Store(StorageError::Compacted));
         }
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
 
-        let offset = |index: u64| (index - self.base.0 - 1) as usize;
+        let offset = |index: u64| (index - self.base_index - 1) as usize;
         let mut budget = max_size.into().unwrap_or(u64::MAX) as usize;
         let mut entries = Vec::new();
         for entry in self.entries.range(offset(low)..offset(high)) {
@@ -165,19 +167,19 @@ impl Storage for LogTail {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        match index.cmp(&self.base.0) {
+        match index.cmp(&self.base_index) {
             cmp::Ordering::Less => Err(Error::Store(StorageError::Compacted)),
-            cmp::Ordering::Equal => Ok(self.base.1),
+            cmp::Ordering::Equal => Ok(self.base_term),
             cmp::Ordering::Greater => self
                 .entries
-                .get((index - self.base.0 - 1) as usize)
+                .get((index - self.base_index - 1) as usize)
                 .map(|entry| entry.term)
                 .ok_or(Error::Store(StorageError::Unavailable)),
         }
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.base.0 + 1)
+        Ok(self.base_index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {

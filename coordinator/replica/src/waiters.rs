@@ -49,16 +49,14 @@ impl<T> Waiters<T> {
     ) -> Vec<(ProposalOutcome, T)> {
         let mut resolved = self.take_up_to(LogIndex(index.0.saturating_sub(1)));
         let at_index = self.waiting.remove(&index).unwrap_or_default();
-        resolved.extend(at_index.into_iter().map(|(proposed_term, tag)| {
-            (
-                if proposed_term == term && !is_empty {
-                    ProposalOutcome::Applied
-                } else {
-                    ProposalOutcome::Dropped
-                },
-                tag,
-            )
-        }));
+        for (proposed_term, tag) in at_index {
+            let outcome = if proposed_term == term && !is_empty {
+                ProposalOutcome::Applied
+            } else {
+                ProposalOutcome::Dropped
+            };
+            resolved.push((outcome, tag));
+        }
         resolved
     }
 

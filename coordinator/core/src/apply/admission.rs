@@ -57,7 +57,10 @@ impl State {
                 .get(&deployment.pipeline)?
                 .run_with_key(key)
         });
-        earlier.map_or(Ok(()), |run| Err(Refusal::RunIdTaken { run: run.clone() }))
+        match earlier {
+            Some(run) => Err(Refusal::RunIdTaken { run: run.clone() }),
+            None => Ok(()),
+        }
     }
 
     /// Drops a due run that has run already, which only its id shows: a clock was ahead, or the run
@@ -87,11 +90,11 @@ impl State {
 
         let is_restored = self.cluster != ClusterId::default();
         let dropped = self.deployments[namespace].change(&deployment.pipeline, |pipeline, _| {
-            match context
+            let partition = context
                 .partition
                 .as_ref()
-                .map(|partition| PartitionNo(partition.number))
-            {
+                .map(|partition| PartitionNo(partition.number));
+            match partition {
                 None if deployment.trigger() == TriggerKind::Schedule => {}
                 Some(number)
                     if is_restored
@@ -230,7 +233,7 @@ impl State {
         self.cancel_orphans(out);
     }
 
-    /// Records the result of a run in its deployed pipeline, and triggers those downstream.
+    /// Records the result of a run in its deployed pipeline, and triggers downstream pipelines.
     pub(super) fn release_from_pipeline(&mut self, slot: u32) {
         let run = self.runs.get(slot);
         let context = &run.context.fields;

@@ -25,6 +25,13 @@ use crate::state::run::{RunRow, StopReason};
 /// Each recipient, with the event of its rule if it has one.
 type Recipients = BTreeMap<Recipient, Option<AlertEvent>>;
 
+/// An alert about a scheduled time that has no run.
+struct PipelineAlert {
+    partition: Option<PartitionNo>,
+    event: AlertEvent,
+    subject: AlertSubject,
+}
+
 impl State {
     /// Raises the alerts for what this entry has done, and for the deadlines that have passed.
     pub(super) fn raise_alerts(&mut self, entry: EntryContext, out: &ApplyOutput) {
@@ -36,7 +43,7 @@ impl State {
                 _ => {}
             }
         }
-        // The rest stay due, so the next deadline is now.
+        // Deadlines beyond this limit stay due, which makes the leader propose another entry.
         for _ in 0..self.ruleset.turn_units {
             match self.alerts.pop_late(entry.wall) {
                 Some((_, Watched::Run(run))) => self.alert_late_run(entry, run),
@@ -48,7 +55,7 @@ impl State {
                         time,
                     },
                 )) => {
-                    self.alert_not_started(entry, &namespace, &pipeline, (time, deadline));
+                    self.alert_not_started(entry, &namespace, &pipeline, time, deadline);
                 }
                 None => return,
             }
@@ -71,14 +78,12 @@ impl State {
                 first: missed.first,
                 count: missed.count,
             };
-            self.raise_for_pipeline(
-                entry,
-                namespace,
-                (name, &pipeline),
-                None,
-                AlertEvent::Missed,
+            let alert = PipelineAlert {
+                partition: None,
+                event: AlertEvent::Missed,
                 subject,
-            );
+            };
+            self.raise_for_pipeline(entry, namespace, name, &pipeline, alert);
         }
 
         let Some(limit) = pipeline.settings.deadline else {
@@ -167,7 +172,10 @@ impl State {
     fn record_result(&mut self, slot: u32) -> bool {
         let run = self.runs.get(slot);
         let context = &run.context.fields;
-        let Some(deployment) = run.alert_settings().and(context.deployment.as_ref()) else {
+        if run.alert_settings().is_none() {
+            return false;
+        }
+        let Some(deployment) = &context.deployment else {
             return false;
         };
 
@@ -236,18 +244,15 @@ impl State {
         entry: EntryContext,
         namespace: &Namespace,
         name: &str,
-        (scheduled, deadline): (WallTime, WallTime),
+        scheduled: WallTime,
+        deadline: WallTime,
     ) {
-        let is_watched = |pipeline: &Arc<DeployedPipeline>| {
-            pipeline.paused_by.is_none() && pipeline.settings.deadline.is_some()
-        };
-        let Some(pipeline) = self.deployments[namespace]
-            .get(name)
-            .cloned()
-            .filter(is_watched)
-        else {
+        let Some(pipeline) = self.deployments[namespace].get(name).cloned() else {
             return;
         };
+        if pipeline.paused_by.is_some() || pipeline.settings.deadline.is_none() {
+            return;
+        }
 
         let Some((partition, waits_for)) = pipeline.obstacle(scheduled) else {
             return;
@@ -258,14 +263,12 @@ impl State {
             deadline,
             waits_for,
         };
-        self.raise_for_pipeline(
-            entry,
-            namespace,
-            (name, &pipeline),
+        let alert = PipelineAlert {
             partition,
-            AlertEvent::Late,
+            event: AlertEvent::Late,
             subject,
-        );
+        };
+        self.raise_for_pipeline(entry, namespace, name, &pipeline, alert);
     }
 
     fn raise_for_run(
@@ -299,11 +302,15 @@ impl State {
         &mut self,
         entry: EntryContext,
         namespace: &Namespace,
-        (name, pipeline): (&str, &DeployedPipeline),
-        partition: Option<PartitionNo>,
-        event: AlertEvent,
-        subject: AlertSubject,
+        name: &str,
+        pipeline: &DeployedPipeline,
+        alert: PipelineAlert,
     ) {
+        let PipelineAlert {
+            partition,
+            event,
+            subject,
+        } = alert;
         let mut recipients = named_recipients(&pipeline.settings, &[event]);
         recipients.insert(Recipient::Operator, None);
         let partition = pipeline.settings.partition.clone().zip(partition);
@@ -327,9 +334,9 @@ impl State {
 
     fn raise(&mut self, recipients: Recipients, alert: Alert) {
         let alert = Arc::new(alert);
-        for recipient in recipients {
+        for (recipient, event) in recipients {
             self.alerts
-                .push(recipient, alert.clone(), self.ruleset.pending_alerts);
+                .push(recipient, event, alert.clone(), self.ruleset.pending_alerts);
         }
     }
 }
@@ -338,14 +345,12 @@ impl State {
 fn named_recipients(settings: &PipelineSettings, events: &[AlertEvent]) -> Recipients {
     let mut recipients = Recipients::new();
     for event in events {
-        for rule in settings
-            .notify
-            .iter()
-            .filter(|rule| rule.events.contains(event))
-        {
-            recipients
-                .entry(Recipient::Named(rule.notifier.clone()))
-                .or_insert(Some(*event));
+        for rule in &settings.notify {
+            if rule.events.contains(event) {
+                recipients
+                    .entry(Recipient::Named(rule.notifier.clone()))
+                    .or_insert(Some(*event));
+            }
         }
     }
     recipients
@@ -368,7 +373,8 @@ impl RunRow {
             .map(|settings| named_recipients(settings, events))
             .unwrap_or_default();
 
-        // Also for a reproduction: any submitter can declare a run to be one.
+        // The operator is alerted even about a reproduction, because any submitter could otherwise
+        // hide a run by declaring it one.
         if includes_operator {
             recipients.insert(Recipient::Operator, None);
         }
@@ -384,8 +390,10 @@ impl RunRow {
 
     /// The same name as in the archive.
     fn pipeline_name(&self) -> &str {
-        let name = Some(self.context.fields.pipeline()).filter(|name| !name.is_empty());
-        name.unwrap_or(&self.graph.graph.name)
+        match self.context.fields.pipeline() {
+            "" => &self.graph.graph.name,
+            name => name,
+        }
     }
 
     fn final_summary(&self) -> RunSummary {

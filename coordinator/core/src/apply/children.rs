@@ -17,15 +17,21 @@ pub(super) fn link(context: &RunContext, generation: u32) -> Option<&ParentRun> 
     context.deployment.as_ref()?.parent.as_ref()
 }
 
+/// The step that waits for a child run.
+pub(super) struct ParentStep {
+    pub slot: u32,
+    pub row: u32,
+}
+
 impl State {
-    /// The slot and the row of the step for which a run is submitted, if it is a child. Refuses it
-    /// if the step has ended or has its child already.
+    /// The step for which a run is submitted, if the run is a child. Refuses the run if the step
+    /// has ended or has its child already.
     pub(super) fn find_parent(
         &self,
         namespace: &Namespace,
         context: &RunContext,
         generation: u32,
-    ) -> Result<Option<(u32, u32)>, Refusal> {
+    ) -> Result<Option<ParentStep>, Refusal> {
         let Some(parent) = link(context, generation) else {
             return Ok(None);
         };
@@ -36,7 +42,10 @@ impl State {
                 && run.nodes.get(parent.row).at == parent.ticket
         });
         let slot = slot.ok_or(Refusal::Pipeline(PipelineRefusal::NotDue))?;
-        Ok(Some((slot, parent.row)))
+        Ok(Some(ParentStep {
+            slot,
+            row: parent.row,
+        }))
     }
 
     /// Ends the step that waits for the ended run in `slot`, if there is one.
@@ -96,7 +105,9 @@ impl State {
             if parent.is_some_and(|parent| self.runs.slot(RunNo(parent.run_number)).is_none()) {
                 out.orphans.push(run.number);
             }
-            waiting.extend((!run.waits.is_empty()).then_some(slot));
+            if !run.waits.is_empty() {
+                waiting.push(slot);
+            }
             for (row, wait) in &run.waits {
                 let location = wait
                     .child

@@ -34,29 +34,35 @@ enum ContentError {
     Extend(#[from] ExtendError),
 }
 
+/// The request that a decision answers. Rows are reused, so the ticket has to match too.
+pub(super) struct DecidedNode {
+    pub run: RunNo,
+    pub row: u32,
+    pub ticket: u64,
+}
+
 impl State {
     /// Applies the decision for the node at `row`; dropped if its request is no longer pending.
     pub(super) fn on_decided(
         &mut self,
         entry: EntryContext,
-        run: RunNo,
-        (row, ticket): (u32, u64),
+        DecidedNode { run, row, ticket }: DecidedNode,
         decision: NodeDecision,
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
         let slot = self.runs.slot(run);
         let namespace = slot.map(|slot| self.runs.get(slot).namespace.clone());
-        let slot = slot.filter(|slot| {
+        let pending_slot = slot.filter(|slot| {
             let run = self.runs.get(*slot);
             run.deciding.contains(&row) && run.nodes.get(row).at == ticket
         });
-        let Some((slot, namespace)) = slot.zip(namespace.as_ref()) else {
+        let Some((slot, namespace)) = pending_slot.zip(namespace.as_ref()) else {
             if let NodeDecision::Section(Payload::Staged(digest))
             | NodeDecision::Items(Payload::Staged(digest)) = &decision
                 && let Some(namespace) = &namespace
             {
-                // It would take up the space for submissions until it expires.
+                // Otherwise the unused payload would take up space until it expires.
                 self.staging[namespace].payloads.remove(digest);
             }
             return match decision {
@@ -132,8 +138,8 @@ impl State {
         let run = self.runs.get(slot);
         let source = run
             .section_source(row)
-            .map(|value| Digest::of(value.raw_json().as_bytes()));
-        let source = source.ok_or(ContentError::UnexpectedSection)?;
+            .map(|value| Digest::of(value.raw_json().as_bytes()))
+            .ok_or(ContentError::UnexpectedSection)?;
         if run.dynamic_frame(row, source).is_some() {
             // Another item has asked for the same section.
             return Ok(NodeDecision::True);

@@ -19,6 +19,7 @@ mod workers;
 
 use dagmar_common::namespace::Namespace;
 
+use self::decisions::DecidedNode;
 use crate::command::{Command, CommandBatch, LogPosition};
 use crate::effect::{ApplyOutput, Refusal, Reply};
 use crate::namespaces::NamespaceRefusal;
@@ -26,6 +27,7 @@ use crate::rules::{EntryContext, RunTurn};
 use crate::state::State;
 use crate::state::node::NONE;
 use crate::state::run::StopReason;
+use crate::state::staging::StagedChunk;
 use crate::state::timer::TimerEvent;
 
 impl State {
@@ -117,7 +119,16 @@ impl State {
                 offset,
                 total,
                 bytes,
-            } => self.on_stage(&namespace, (digest, part), (offset, total), bytes),
+            } => {
+                let chunk = StagedChunk {
+                    digest,
+                    part,
+                    offset,
+                    total,
+                    bytes,
+                };
+                self.on_stage(&namespace, chunk)
+            }
             Command::Submit(submit) => self.on_submit(entry, submit, out),
             Command::Import(import) => self.on_import(entry, *import, out),
             Command::Cancel {
@@ -160,7 +171,7 @@ impl State {
                 reacquire,
             } => {
                 *units += reacquire.len() as u32;
-                self.on_worker_ready(entry, (worker, incarnation), session, &reacquire, out)
+                self.on_worker_ready(entry, worker, incarnation, session, &reacquire, out)
             }
             Command::Namespace { namespace, change } => self.on_namespace_change(namespace, change),
             Command::WorkerSuspended { worker, session } => {
@@ -170,7 +181,7 @@ impl State {
                 worker,
                 started,
                 unsent,
-            } => self.on_worker_lost(entry, worker, (&started, &unsent), units, out),
+            } => self.on_worker_lost(entry, worker, &started, &unsent, units, out),
             Command::Outcomes { worker, outcomes } => {
                 *units += outcomes.len() as u32;
                 self.on_outcomes(entry, worker, outcomes, out)
@@ -181,7 +192,7 @@ impl State {
                 returned,
             } => {
                 *units += returned.len() as u32;
-                self.on_returned(entry, (worker, incarnation), returned, out)
+                self.on_returned(entry, worker, incarnation, returned, out)
             }
             Command::Archived { namespace, runs } => self.on_archived(&namespace, &runs),
             Command::Drain { worker, enabled } => self.on_drain(worker, enabled, out),
@@ -192,7 +203,14 @@ impl State {
                 node,
                 ticket,
                 decision,
-            } => self.on_decided(entry, run, (node, ticket), decision, units, out),
+            } => {
+                let node = DecidedNode {
+                    run,
+                    row: node,
+                    ticket,
+                };
+                self.on_decided(entry, node, decision, units, out)
+            }
             Command::Pipeline {
                 namespace,
                 name,
@@ -222,8 +240,10 @@ impl State {
     }
 
     fn require_namespace(&self, namespace: &Namespace) -> Result<(), Refusal> {
-        let settings = self.namespaces.get(namespace);
-        settings.map(drop).ok_or_else(|| Refusal::Namespace {
+        if self.namespaces.get(namespace).is_some() {
+            return Ok(());
+        }
+        Err(Refusal::Namespace {
             namespace: namespace.clone(),
             reason: NamespaceRefusal::NotFound,
         })
@@ -322,7 +342,7 @@ impl State {
             units
         };
 
-        // Without active runs, the checks get all units.
+        // Without active runs, the validation of staged graphs gets all units.
         let share = if self.run_queue.is_empty() {
             units
         } else {

@@ -51,7 +51,8 @@ impl State {
             return;
         };
 
-        // It would show, and with its run delete, the output of another trial.
+        // Drop a log range with a foreign fence. Otherwise this run would show the output of
+        // another trial, and delete it along with its own.
         outcome.log.take_if(|log| log.fence != fence);
         if lease.is_live {
             self.release_lease(fence, &lease);
@@ -88,18 +89,15 @@ impl State {
     ) -> Option<MemoryIncrease> {
         let class = &self.scheduler.classes[lease.class];
         let requested = amount_of(&class.placement.amounts, MEMORY);
-        let workers = self.workers.rows.iter();
-        let workers =
-            workers.filter(|worker| worker.readiness != Readiness::Removed && class.fits(worker));
-        let largest = workers
+        let largest_worker = self
+            .workers
+            .rows
+            .iter()
+            .filter(|worker| worker.readiness != Readiness::Removed && class.fits(worker))
             .map(|worker| amount_of(&worker.resources, MEMORY))
             .max()?;
-        let largest = largest.min(
-            self.namespaces
-                .quota(&class.namespace)
-                .memory
-                .unwrap_or(u64::MAX),
-        );
+        let quota = self.namespaces.quota(&class.namespace).memory;
+        let largest = largest_worker.min(quota.unwrap_or(u64::MAX));
         let memory = requested
             .saturating_mul(2)
             .max(INITIAL_MEMORY_BYTES)

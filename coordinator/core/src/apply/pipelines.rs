@@ -94,11 +94,7 @@ impl State {
                     Reply::Dropped
                 });
             }
-            PipelineChange::Remove => self.deployments[namespace].remove(name).map(|pipeline| {
-                for run in pipeline.queued.keys() {
-                    self.cancel_number(*run, "pipeline removed");
-                }
-            }),
+            PipelineChange::Remove => return self.remove_pipeline(namespace, name),
             PipelineChange::Pause { by } => {
                 self.deployments[namespace].change(name, |pipeline, _| {
                     if by.is_none() && pipeline.paused_by.is_some() {
@@ -129,9 +125,22 @@ impl State {
                 })
             }
         };
-        changed
-            .map(|()| Reply::Done)
-            .ok_or(PipelineRefusal::NotFound)
+        changed.ok_or(PipelineRefusal::NotFound)?;
+        Ok(Reply::Done)
+    }
+
+    fn remove_pipeline(
+        &mut self,
+        namespace: &Namespace,
+        name: &str,
+    ) -> Result<Reply, PipelineRefusal> {
+        let pipeline = self.deployments[namespace]
+            .remove(name)
+            .ok_or(PipelineRefusal::NotFound)?;
+        for run in pipeline.queued.keys() {
+            self.cancel_number(*run, "pipeline removed");
+        }
+        Ok(Reply::Done)
     }
 
     fn activate(
@@ -295,28 +304,27 @@ impl Deployments {
             return Err(PipelineRefusal::PeriodInUse);
         }
 
-        let differs = |other: &str| {
+        let has_other_period = |other: &str| {
             let period = self.get(other).and_then(|other| other.settings.period());
             period.zip(settings.period()).is_some_and(|(a, b)| a != b)
         };
-        let upstream = settings
-            .triggers
-            .success
-            .iter()
-            .map(|upstream| (upstream.as_str(), name));
-        let mut edges = (upstream.filter(|(upstream, _)| differs(upstream))).chain(
-            self.downstream(name)
-                .filter(|downstream| differs(downstream))
-                .map(|downstream| (name, &**downstream)),
-        );
-        edges.next().map_or(Ok(()), |(upstream, downstream)| {
-            let upstream = upstream.to_owned();
-            let downstream = downstream.to_owned();
-            Err(PipelineRefusal::PeriodMismatch {
-                upstream,
-                downstream,
-            })
-        })
+        for upstream in &settings.triggers.success {
+            if has_other_period(upstream) {
+                return Err(PipelineRefusal::PeriodMismatch {
+                    upstream: upstream.clone(),
+                    downstream: name.to_owned(),
+                });
+            }
+        }
+        for downstream in self.downstream(name) {
+            if has_other_period(downstream) {
+                return Err(PipelineRefusal::PeriodMismatch {
+                    upstream: name.to_owned(),
+                    downstream: downstream.to_string(),
+                });
+            }
+        }
+        Ok(())
     }
 }
 

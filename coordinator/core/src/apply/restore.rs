@@ -26,7 +26,8 @@ impl State {
     pub fn skip_history_until(&mut self, now: WallTime) {
         for namespace in self.namespaces.names() {
             let archived = &mut self.runs.archived[namespace];
-            // No cluster changes its history once every microsecond.
+            // No cluster changes its history once every microsecond, so the time exceeds any
+            // position that the old cluster has reached.
             archived.position.0 = now.0.unsigned_abs().max(archived.position.0 + 1);
             archived.forgotten = archived.position;
         }
@@ -87,27 +88,25 @@ impl State {
     /// The runs that may still start a step with `idempotent: false`, each with its top-level steps
     /// that are or may contain such a step.
     pub fn pending_non_idempotent_steps(&self) -> Vec<(Namespace, RunId, Vec<String>)> {
-        let active_runs = self
-            .runs
-            .live()
-            .filter(|(_, run)| run.is_live() && run.stop.is_none());
-        let steps = active_runs.map(|(_, run)| {
+        let mut pending = Vec::new();
+        for (_, run) in self.runs.live() {
+            if !run.is_live() || run.stop.is_some() {
+                continue;
+            }
+
             let root = run.frames.get(0);
             let section = run.section(0);
-            let open = section
+            let steps: Vec<String> = section
                 .nodes()
-                .filter(|no| !run.nodes.get(root.row(*no)).status.has_ended());
-            let non_idempotent =
-                open.filter(|no| may_be_non_idempotent(&run.graph.graph, section.kind(*no)));
-            (
-                run.namespace.clone(),
-                run.id.clone(),
-                non_idempotent
-                    .map(|no| section.name(no).to_owned())
-                    .collect::<Vec<_>>(),
-            )
-        });
-        steps.filter(|(.., steps)| !steps.is_empty()).collect()
+                .filter(|no| !run.nodes.get(root.row(*no)).status.has_ended())
+                .filter(|no| may_be_non_idempotent(&run.graph.graph, section.kind(*no)))
+                .map(|no| section.name(no).to_owned())
+                .collect();
+            if !steps.is_empty() {
+                pending.push((run.namespace.clone(), run.id.clone(), steps));
+            }
+        }
+        pending
     }
 }
 

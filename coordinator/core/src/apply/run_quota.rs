@@ -12,7 +12,8 @@ use crate::state::State;
 use crate::state::run::RunRow;
 use crate::state::run_quota::RunQuotaStatus;
 
-/// A parent keeps its slot while it waits, so a child that needed another might never start.
+/// Whether a step has started this run. Children are exempt from the quota: a parent keeps its slot
+/// while it waits, so a child that needed another might never start.
 fn is_child(run: &RunRow) -> bool {
     children::link(&run.context.fields, run.generation).is_some()
 }
@@ -31,22 +32,25 @@ impl State {
 
     /// Starts the queued runs for which their namespaces have room.
     pub(super) fn admit_up_to_quotas(&mut self, entry: EntryContext) {
-        let admitted = self.runs.quotas.iter().flat_map(|(namespace, runs)| {
+        let mut admitted = Vec::new();
+        for (namespace, runs) in &self.runs.quotas {
             let limit = self
                 .namespaces
                 .quota(namespace)
                 .live_runs
                 .unwrap_or(u64::MAX);
-            runs.queued
-                .iter()
-                .zip(runs.counted.len() as u64..limit)
-                .map(|(run, _)| *run)
-        });
-        self.admit_counted(admitted.collect(), entry);
+            let room = limit.saturating_sub(runs.counted.len() as u64);
+            admitted.extend(
+                runs.queued
+                    .iter()
+                    .take(usize::try_from(room).unwrap_or(usize::MAX)),
+            );
+        }
+        self.admit_counted(admitted, entry);
     }
 
-    /// The runs that wait for the quota with a slot of this pipeline, for which a child waits in
-    /// turn. Its parent may hold the quota, so they have to start regardless.
+    /// The runs that wait for the quota while they hold a pipeline slot that a queued child needs.
+    /// The child's parent may hold the quota, so they start regardless to avoid a deadlock.
     pub(super) fn runs_blocking_children(&self, pipeline: &DeployedPipeline) -> Vec<RunNo> {
         let row = |run: &RunNo| self.runs.slot(*run).map(|slot| self.runs.get(slot));
         if self.runs.quotas.values().all(|runs| runs.queued.is_empty())

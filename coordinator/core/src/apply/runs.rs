@@ -75,28 +75,24 @@ impl State {
     }
 
     pub(super) fn live_slot(&self, namespace: &Namespace, run: &RunId) -> Result<u32, Refusal> {
-        let ended = |status| {
-            Err(Refusal::RunEnded {
-                run: run.clone(),
-                status,
-            })
-        };
-        match self.runs.by_id[namespace].get(run) {
-            None => Err(Refusal::NoSuchRun { run: run.clone() }),
-            Some(RunLocation::Archived(row)) => {
-                ended(self.runs.archived[namespace].summary(*row).status)
-            }
+        let status = match self.runs.by_id[namespace].get(run) {
+            None => return Err(Refusal::NoSuchRun { run: run.clone() }),
+            Some(RunLocation::Archived(row)) => self.runs.archived[namespace].summary(*row).status,
             Some(RunLocation::Live(slot)) => match self.runs.get(*slot) {
-                row if row.is_live() => Ok(*slot),
-                row => ended(row.status),
+                row if row.is_live() => return Ok(*slot),
+                row => row.status,
             },
-        }
+        };
+        Err(Refusal::RunEnded {
+            run: run.clone(),
+            status,
+        })
     }
 
     pub(super) fn stop(&mut self, slot: u32, stop: StopReason) {
         let run = self.runs.get_mut(slot);
-        // A queued run needs its agenda to end.
         run.stop = Some(stop);
+        // Admit a queued run, because it can end only by working on its agenda.
         run.awaits_admission = false;
         if run.quota_status == RunQuotaStatus::Queued {
             self.runs.set_quota_status(slot, RunQuotaStatus::Uncounted);

@@ -19,9 +19,15 @@ use crate::state::imported::ImportedSteps;
 use crate::state::node::NONE;
 use crate::state::run::{ReadyQueue, RunRow, StoredContext};
 use crate::state::run_quota::RunQuotaStatus;
-use crate::state::staging::{ChunkError, GraphError};
+use crate::state::staging::{ChunkError, GraphError, StagedChunk};
 use crate::state::{RunLocation, State, footprint};
 use crate::stored;
+
+/// What an import adds to a submission.
+struct Imported {
+    generation: u32,
+    steps: Payload,
+}
 
 impl State {
     pub(super) fn on_submit(
@@ -34,14 +40,13 @@ impl State {
         self.start_run(entry, submit, content, None, out)
     }
 
-    /// Starts the run, unless its staged graph is still being validated. `imported` has the
-    /// generation and the steps of an import.
+    /// Starts the run, unless its staged graph is still being validated.
     fn start_run(
         &mut self,
         entry: EntryContext,
         submit: SubmitRun,
         content: Digest,
-        imported: Option<(u32, Payload)>,
+        imported: Option<Imported>,
         out: &mut ApplyOutput,
     ) -> Reply {
         let (namespace, context) = match self.decode_context(&submit.context) {
@@ -52,17 +57,17 @@ impl State {
             if state.staging[&namespace].is_validating(&submit.graph) {
                 return Reply::RetryLater;
             }
-            let steps = imported.as_ref().map(|(_, steps)| steps);
+            let steps = imported.as_ref().map(|imported| &imported.steps);
             let payloads = [&submit.graph, &submit.parameters].into_iter().chain(steps);
             let staged: Vec<Digest> = payloads.filter_map(Payload::staged).collect();
             match state.create_run(entry, &namespace, submit, context, imported, out) {
                 Ok((run, number)) => Reply::Submitted { run, number },
-                // The proposer repeats these at once.
+                // The proposer retries at once, so keep what it has staged.
                 Err(refusal @ (Refusal::NotStaged | Refusal::StaleHistory)) => {
                     Reply::Refused(refusal)
                 }
                 Err(refusal) => {
-                    // They would count towards the state limit until they expire.
+                    // Unused payloads would count towards the state limit until they expire.
                     for digest in staged {
                         state.staging[&namespace].payloads.remove(&digest);
                     }
@@ -78,8 +83,8 @@ impl State {
         };
         let context = StoredContext::decode(encoded).map_err(invalid)?;
         let namespace = context.fields.namespace().map_err(invalid)?;
-        self.require_namespace(&namespace)
-            .map(|()| (namespace, context))
+        self.require_namespace(&namespace)?;
+        Ok((namespace, context))
     }
 
     /// Returns the original reply for a repeated request; otherwise runs `operation` and stores its
@@ -119,10 +124,10 @@ impl State {
         namespace: &Namespace,
         submit: SubmitRun,
         context: StoredContext,
-        imported: Option<(u32, Payload)>,
+        imported: Option<Imported>,
         out: &mut ApplyOutput,
     ) -> Result<(RunId, RunNo), Refusal> {
-        let generation = imported.as_ref().map_or(0, |(generation, _)| *generation);
+        let generation = imported.as_ref().map_or(0, |imported| imported.generation);
         if generation == 0 {
             self.check_idempotency_key(namespace, &context.fields)?;
         }
@@ -138,7 +143,7 @@ impl State {
 
         self.require_staged(namespace, &submit.graph, StagedPart::Graph)?;
         self.require_staged(namespace, &submit.parameters, StagedPart::Parameters)?;
-        if let Some((_, steps)) = &imported {
+        if let Some(Imported { steps, .. }) = &imported {
             self.require_staged(namespace, steps, StagedPart::Steps)?;
         }
 
@@ -150,7 +155,7 @@ impl State {
 
         let parameters = self.take_parameters(namespace, submit.parameters)?;
         let steps = match imported {
-            Some((_, steps)) => Some(self.take_steps(namespace, steps)?),
+            Some(Imported { steps, .. }) => Some(self.take_steps(namespace, steps)?),
             None => None,
         };
         let graph = self.shared_graph(namespace, submit.graph, threshold)?;
@@ -175,9 +180,9 @@ impl State {
         run.imported = steps.map(Arc::new);
 
         self.add_run(entry, run, out);
-        if let Some((parent, row)) = parent {
-            self.turn(parent, entry, out)
-                .on_child_started(row, (number, id.clone()));
+        if let Some(parent) = parent {
+            self.turn(parent.slot, entry, out)
+                .on_child_started(parent.row, (number, id.clone()));
         }
         Ok((id, number))
     }
@@ -194,7 +199,7 @@ impl State {
         out.effects.push(Effect::Event(started));
 
         let mut turn = self.turn(slot, entry, out);
-        turn.open_frame(SectionNo(0), NONE, (0, 0, 0), Arc::default());
+        turn.open_frame(SectionNo(0), NONE, 0, 0..0, Arc::default());
         self.admit_or_queue(slot, entry);
     }
 
@@ -251,7 +256,8 @@ impl State {
 
         let first = submit.history.last_suffix.max(1).saturating_add(1);
         let end = first.saturating_add(self.ruleset.run_id_suffixes.into());
-        // No run in the state has the new run's number, unless somebody chose that id.
+        // The last candidate is derived from the run counter, so it is free unless a user has
+        // chosen that id.
         let suffixes = (first..end).chain([first.saturating_add(self.last_run.0)]);
         let suffixed = suffixes.map(|number| RunId::new(&format!("{requested}-{number}")));
         let mut free = suffixed.filter(|name| {
@@ -272,19 +278,10 @@ impl State {
         payload: Payload,
         threshold: Threshold,
     ) -> Result<Arc<SharedGraph>, Refusal> {
-        let shared = |state: &State, digest: Digest| {
-            let graph = state
-                .runs
-                .graphs
-                .get(&digest)
-                .and_then(std::sync::Weak::upgrade);
-            graph.filter(|graph| !graph.is_extended())
-        };
-
         let decoded = match payload {
             // Bytes identical to those of a graph in memory need no second validation.
             Payload::Inline(bytes) => {
-                if let Some(shared) = shared(self, Digest::of(&bytes)) {
+                if let Some(shared) = self.graph_in_memory(Digest::of(&bytes)) {
                     self.check_room(namespace, shared.footprint, threshold)?;
                     return Ok(shared);
                 }
@@ -299,7 +296,15 @@ impl State {
             reason: error.to_string(),
         })?;
         self.check_room(namespace, decoded.footprint, threshold)?;
-        Ok(shared(self, decoded.digest).unwrap_or_else(|| Arc::new(SharedGraph::new(decoded))))
+        Ok(self
+            .graph_in_memory(decoded.digest)
+            .unwrap_or_else(|| Arc::new(SharedGraph::new(decoded))))
+    }
+
+    /// The submitted graph with this digest, if this replica still has it.
+    fn graph_in_memory(&self, digest: Digest) -> Option<Arc<SharedGraph>> {
+        let graph = self.runs.graphs.get(&digest)?.upgrade();
+        graph.filter(|graph| !graph.is_extended())
     }
 
     /// Checked for all payloads up front, so that none is consumed unless all are available.
@@ -460,20 +465,16 @@ impl State {
         content.extend_from_slice(&content_digest(&import.submit).0);
         content.extend_from_slice(&import.steps.digest().0);
         content.extend_from_slice(&import.generation.to_le_bytes());
-        let imported = Some((import.generation, import.steps));
+        let imported = Some(Imported {
+            generation: import.generation,
+            steps: import.steps,
+        });
         self.start_run(entry, import.submit, Digest::of(&content), imported, out)
     }
 
-    pub(super) fn on_stage(
-        &mut self,
-        namespace: &Namespace,
-        name: (Digest, StagedPart),
-        extent: (u64, u64),
-        bytes: Vec<u8>,
-    ) -> Reply {
+    pub(super) fn on_stage(&mut self, namespace: &Namespace, chunk: StagedChunk) -> Reply {
         let room = self.room(namespace, Threshold::RefuseAll);
-        match self.staging[namespace].add(self.time, name, extent, bytes, self.ruleset.level, room)
-        {
+        match self.staging[namespace].add(self.time, chunk, self.ruleset.level, room) {
             Ok(()) => Reply::Done,
             Err(ChunkError::Full { needed }) => Reply::Refused(
                 self.lack_of_room(namespace, needed, Threshold::RefuseAll)

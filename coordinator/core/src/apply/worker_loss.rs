@@ -23,7 +23,8 @@ impl State {
         &mut self,
         entry: EntryContext,
         worker: WorkerId,
-        (started, unsent): (&[Fence], &[Fence]),
+        started: &[Fence],
+        unsent: &[Fence],
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
@@ -56,11 +57,10 @@ impl State {
         let unsent: BTreeSet<_> = unsent.iter().collect();
         for (fence, is_charged) in expired {
             // A trial not known to have started is not blamed for the loss of its worker.
-            let started = started.contains(&fence);
             let unsent = unsent.contains(&fence);
-            let is_crash = started && !unsent;
-            let unknown = is_charged && !unsent;
-            let started = is_crash || unknown;
+            let is_crash = started.contains(&fence) && !unsent;
+            let may_have_started = is_charged && !unsent;
+            let started = is_crash || may_have_started;
 
             // After `lost_after` every exclusive process has stopped by itself.
             let loss = LeaseLoss {
@@ -90,7 +90,8 @@ impl State {
     pub(super) fn on_returned(
         &mut self,
         entry: EntryContext,
-        (worker, incarnation): (WorkerId, Incarnation),
+        worker: WorkerId,
+        incarnation: Incarnation,
         returned: Vec<ReturnedLease>,
         out: &mut ApplyOutput,
     ) -> Reply {
@@ -222,24 +223,17 @@ impl State {
 
         let row = self.workers.get(worker);
         let has_capacity = row.leases < self.ruleset.worker_leases && row.last_lease < fence.0;
-        let class = self
-            .leases
-            .get(fence)
-            .map(|lease| &self.scheduler.classes[lease.class]);
-
+        let Some(lease) = self.leases.get(fence) else {
+            return false;
+        };
+        let class = &self.scheduler.classes[lease.class];
         // Another trial may have taken its slot in the pool, or the quota, by now.
-        let has_slot = self
-            .leases
-            .get(fence)
-            .is_some_and(|lease| self.may_lease(lease.class));
-        let may_share = class.is_some_and(|class| {
-            has_slot && row.namespaces.contains(&class.namespace) && self.is_compatible(row, class)
-        });
-        let has_cpus =
-            row.first_prefetched == 0 && class.is_some_and(|class| class.free_slots(row) > 0);
-
+        let may_share = self.may_lease(lease.class)
+            && row.namespaces.contains(&class.namespace)
+            && self.is_compatible(row, class);
+        let has_cpus = row.first_prefetched == 0 && class.free_slots(row) > 0;
         // A queued lease can wait only for CPUs, not for other resources.
-        let may_queue = class.is_some_and(|class| class.placement.amounts.is_empty());
+        let may_queue = class.placement.amounts.is_empty();
         if !has_capacity
             || !may_share
             || !(has_cpus || may_queue)

@@ -213,7 +213,8 @@ impl State {
     pub(super) fn on_worker_ready(
         &mut self,
         entry: EntryContext,
-        (worker, incarnation): (WorkerId, Incarnation),
+        worker: WorkerId,
+        incarnation: Incarnation,
         session: Session,
         reacquire: &[Fence],
         out: &mut ApplyOutput,

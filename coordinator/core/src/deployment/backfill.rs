@@ -14,7 +14,7 @@ pub struct BackfillPlan {
     pub version: u32,
     pub first: PartitionNo,
     pub last: PartitionNo,
-    /// The keys of the two, which stay readable if the calendar changes.
+    /// The keys of `first` and `last`, which stay readable if the calendar changes.
     pub keys: (String, String),
     pub filter: BackfillFilter,
     /// Dot paths to retry in the latest run of each partition; empty for whole runs.

@@ -182,20 +182,24 @@ impl<'a> ObjectPattern<'a> {
     ) -> Vec<PipelineChange> {
         objects.sort_unstable_by_key(|object| object.id);
         objects.truncate(room);
-        let batch = |objects: &[NewObject]| {
-            // Both clocks must agree, or one that is ahead would hide all later objects.
-            let newest = objects.last().map_or(now, |object| object.id.modified());
-            PipelineChange::Objects(ObjectBatch {
-                url: self.url.to_owned(),
-                period: self
-                    .calendar
-                    .as_ref()
-                    .map(|calendar| calendar.partitioning().period),
-                objects: objects.to_vec(),
-                since: newest.min(now).minus(MEMORY),
-            })
-        };
-        objects.chunks(BATCH_OBJECTS_MAX).map(batch).collect()
+        objects
+            .chunks(BATCH_OBJECTS_MAX)
+            .map(|chunk| self.batch(chunk, now))
+            .collect()
+    }
+
+    fn batch(&self, objects: &[NewObject], now: WallTime) -> PipelineChange {
+        // Both clocks must agree, or one that is ahead would hide all later objects.
+        let newest = objects.last().map_or(now, |object| object.id.modified());
+        PipelineChange::Objects(ObjectBatch {
+            url: self.url.to_owned(),
+            period: self
+                .calendar
+                .as_ref()
+                .map(|calendar| calendar.partitioning().period),
+            objects: objects.to_vec(),
+            since: newest.min(now).minus(MEMORY),
+        })
     }
 }
 
@@ -212,7 +216,10 @@ fn leading_partition(calendar: &Calendar<'_>, text: &str, after: &str) -> Option
     };
     spellings.iter().find_map(|spelling| {
         let (key, rest) = text.split_at_checked(spelling.len())?;
-        rest.starts_with(after).then(|| calendar.parse(key).ok())?
+        if !rest.starts_with(after) {
+            return None;
+        }
+        calendar.parse(key).ok()
     })
 }
 
@@ -252,7 +259,10 @@ impl DeployedPipeline {
     ) -> bool {
         let is_current = watched_url(&self.settings) == Some(&batch.url)
             && self.settings.period() == batch.period;
-        let Some(mut watch) = self.objects.take_if(|_| is_current) else {
+        if !is_current {
+            return false;
+        }
+        let Some(mut watch) = self.objects.take() else {
             return false;
         };
 

@@ -191,16 +191,19 @@ impl MetConditions {
     /// The conditions of a pipeline that do not hold.
     pub fn unmet<'a>(&self, settings: &'a PipelineSettings) -> Vec<Condition<'a>> {
         let triggers = &settings.triggers;
-        let schedule = triggers.schedule.is_some() && self.scheduled_time.is_none();
-        let objects = triggers.objects.is_some() && self.object.is_none();
-        let upstream = triggers
-            .success
-            .iter()
-            .filter(|name| !self.successes.contains_key(*name));
-        (schedule.then_some(Condition::Schedule).into_iter())
-            .chain(upstream.map(|name| Condition::Success(name)))
-            .chain(objects.then_some(Condition::Objects))
-            .collect()
+        let mut unmet = Vec::new();
+        if triggers.schedule.is_some() && self.scheduled_time.is_none() {
+            unmet.push(Condition::Schedule);
+        }
+        for upstream in &triggers.success {
+            if !self.successes.contains_key(upstream) {
+                unmet.push(Condition::Success(upstream));
+            }
+        }
+        if triggers.objects.is_some() && self.object.is_none() {
+            unmet.push(Condition::Objects);
+        }
+        unmet
     }
 }
 
@@ -359,7 +362,8 @@ impl DeployedPipeline {
             .iter()
             .filter(move |due| due.backfill.is_some_and(is_running));
         let mut busy = self.active_partitions();
-        (triggered.chain(backfilled))
+        triggered
+            .chain(backfilled)
             .filter(move |due| due.partition.is_none_or(|partition| busy.insert(partition)))
             .take(free)
     }
@@ -370,11 +374,19 @@ impl DeployedPipeline {
             return Vec::new();
         }
         let mut busy = self.active_partitions();
-        let admitted: Vec<RunNo> = (self.queued.iter())
-            .filter(|(_, run)| run.partition.is_none_or(|partition| busy.insert(partition)))
-            .map(|(number, _)| *number)
-            .take(self.free_slots())
-            .collect();
+        let free = self.free_slots();
+        let mut admitted = Vec::new();
+        for (number, run) in &self.queued {
+            if admitted.len() == free {
+                break;
+            }
+            if let Some(partition) = run.partition
+                && !busy.insert(partition)
+            {
+                continue;
+            }
+            admitted.push(*number);
+        }
         for number in &admitted {
             self.active.extend(self.queued.remove_entry(number));
         }
@@ -473,11 +485,10 @@ impl DeployedPipeline {
         self.drop_due(None, |due| {
             due.partition.is_some_and(|number| number < first)
         });
-        for backfill in self
-            .backfills
-            .values_mut()
-            .filter(|backfill| !backfill.state.has_ended())
-        {
+        for backfill in self.backfills.values_mut() {
+            if backfill.state.has_ended() {
+                continue;
+            }
             let next = first.clamp(backfill.next, backfill.plan.last.next());
             backfill.skipped += next.0.abs_diff(backfill.next.0);
             backfill.next = next;
@@ -495,20 +506,19 @@ impl DeployedPipeline {
         status: Option<RunStatus>,
         is_dropped: impl Fn(&DueRun) -> bool,
     ) {
-        for id in self
-            .due
-            .iter()
-            .filter(|due| is_dropped(due))
-            .filter_map(|due| due.backfill)
-        {
-            self.backfills
-                .entry(id)
-                .and_modify(|backfill| backfill.close(status));
+        for due in &self.due {
+            if is_dropped(due)
+                && let Some(id) = due.backfill
+                && let Some(backfill) = self.backfills.get_mut(&id)
+            {
+                backfill.close(status);
+            }
         }
         self.due.retain(|due| !is_dropped(due));
     }
 
-    /// Records the state of a run as that of the pipeline and of its partition.
+    /// Records a run as the latest of the pipeline and of its partition, and drops the due runs
+    /// that it makes unnecessary.
     pub(crate) fn record(&mut self, admitted: &AdmittedRun, run: PipelineRun) {
         let is_new = run.status == RunStatus::Running;
         let replaces =
@@ -539,7 +549,9 @@ impl DeployedPipeline {
             row.latest = Some(run.clone());
         }
 
-        let unwanted: Vec<u64> = (self.backfills.values())
+        let unwanted: Vec<u64> = self
+            .backfills
+            .values()
             .filter(|backfill| !backfill.plan.filter.selects(Some(&run)))
             .map(|backfill| backfill.id)
             .collect();

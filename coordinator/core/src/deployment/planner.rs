@@ -2,6 +2,7 @@
 //!
 //! The queries copy little, because they run on the thread of the state. Planning happens outside.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::context::RunDeployment;
@@ -15,7 +16,9 @@ use dagmar_common::schedule::Schedule;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 
-use super::{DueRun, MissedTimes, PipelineChange, ScheduleTick, UnassignedSuccess};
+use super::{
+    DeployedPipeline, DueRun, MissedTimes, PipelineChange, ScheduleTick, UnassignedSuccess,
+};
 use crate::command::Command;
 use crate::query::NamespaceView;
 
@@ -61,44 +64,47 @@ impl NamespaceView<'_> {
     /// scan, so ask for it only in a new term and after the clock was set back.
     pub fn trigger_work(self, now: WallTime, may_be_ahead: bool) -> Vec<TriggerWork> {
         let all = self.deployments();
-        let is_ahead = |until: WallTime| until.since(now) > ON_TIME;
-        let scanned = all.iter().take(if may_be_ahead { usize::MAX } else { 0 });
-        let ahead = scanned
-            .filter(|(_, pipeline)| is_ahead(pipeline.handled_until))
-            .map(|(name, _)| name);
-        let names = all.scheduled_until(now).chain(all.with_work()).chain(ahead);
-        let work = |name: &Arc<str>| {
-            let pipeline = all.get(name)?;
-            // One tick records that the schedule is behind. Further ones would change nothing.
-            let awaits_room =
-                |time: &WallTime| *time <= pipeline.handled_until && self.trigger_room(name) == 0;
-            let is_due = |time: &WallTime| {
-                *time <= now && pipeline.paused_by.is_none() && !awaits_room(time)
-            };
-            let next_time = pipeline
-                .next_time
-                .filter(|time| is_due(time) || is_ahead(pipeline.handled_until));
-            (next_time.is_some() || !pipeline.unassigned.is_empty()).then(|| TriggerWork {
-                namespace: self.name().clone(),
-                name: name.clone(),
-                version: pipeline.current,
-                settings: pipeline.settings.clone(),
-                next_time,
-                handled_until: pipeline.handled_until,
-                resumed_at: pipeline.resumed_at,
-                unassigned: pipeline
-                    .unassigned
-                    .iter()
-                    .take(TIMES_MAX)
-                    .cloned()
-                    .collect(),
-            })
-        };
-
-        std::collections::BTreeSet::from_iter(names)
+        let mut names: BTreeSet<_> = all.scheduled_until(now).chain(all.with_work()).collect();
+        if may_be_ahead {
+            for (name, pipeline) in all.iter() {
+                if pipeline.was_handled_ahead_of(now) {
+                    names.insert(name);
+                }
+            }
+        }
+        names
             .into_iter()
-            .filter_map(work)
+            .filter_map(|name| self.trigger_work_of(name, now))
             .collect()
+    }
+
+    fn trigger_work_of(self, name: &Arc<str>, now: WallTime) -> Option<TriggerWork> {
+        let pipeline = self.deployments().get(name)?;
+        let next_time = pipeline.next_time.filter(|time| {
+            // One tick records that the schedule is behind. Further ones would change nothing.
+            let awaits_room = *time <= pipeline.handled_until && self.trigger_room(name) == 0;
+            let is_due = *time <= now && pipeline.paused_by.is_none() && !awaits_room;
+            is_due || pipeline.was_handled_ahead_of(now)
+        });
+        if next_time.is_none() && pipeline.unassigned.is_empty() {
+            return None;
+        }
+
+        Some(TriggerWork {
+            namespace: self.name().clone(),
+            name: name.clone(),
+            version: pipeline.current,
+            settings: pipeline.settings.clone(),
+            next_time,
+            handled_until: pipeline.handled_until,
+            resumed_at: pipeline.resumed_at,
+            unassigned: pipeline
+                .unassigned
+                .iter()
+                .take(TIMES_MAX)
+                .cloned()
+                .collect(),
+        })
     }
 
     /// The due runs that may start now. Those of one pipeline are adjacent and in order.
@@ -108,27 +114,37 @@ impl NamespaceView<'_> {
             let Some(pipeline) = self.deployments().get(name) else {
                 continue;
             };
-            let retry = |due: &DueRun| {
-                let steps = &pipeline.backfills.get(&due.backfill?)?.plan.steps;
-                if steps.is_empty() {
-                    return None;
-                }
-                let run = pipeline.latest_run(due.partition?)?;
-                Some((run.id.clone(), steps.clone()))
-            };
-
-            let author =
-                |due: &DueRun| Some(pipeline.backfills.get(&due.backfill?)?.plan.author.clone());
             launches.extend(pipeline.startable().take(LAUNCHES_MAX).map(|due| Launch {
                 name: name.clone(),
                 version: pipeline.current,
                 template: pipeline.current_version().template,
                 due: due.clone(),
-                retry: retry(due),
-                backfill_author: author(due),
+                retry: pipeline.steps_to_retry(due),
+                backfill_author: pipeline.backfill_author(due),
             }));
         }
         launches
+    }
+}
+
+impl DeployedPipeline {
+    /// Whether the schedule was last handled by a clock that was ahead of this one.
+    fn was_handled_ahead_of(&self, now: WallTime) -> bool {
+        self.handled_until.since(now) > ON_TIME
+    }
+
+    fn steps_to_retry(&self, due: &DueRun) -> Option<(RunId, Vec<String>)> {
+        let steps = &self.backfills.get(&due.backfill?)?.plan.steps;
+        if steps.is_empty() {
+            return None;
+        }
+        let run = self.latest_run(due.partition?)?;
+        Some((run.id.clone(), steps.clone()))
+    }
+
+    fn backfill_author(&self, due: &DueRun) -> Option<String> {
+        let backfill = self.backfills.get(&due.backfill?)?;
+        Some(backfill.plan.author.clone())
     }
 }
 
@@ -142,14 +158,15 @@ impl TriggerWork {
                 .map(|calendar| calendar.last_complete(time))
         };
 
-        let assign = |success: &UnassignedSuccess| {
-            Some(PipelineChange::Assign {
-                success: success.id,
-                partition: partition(success.time)?,
-            })
-        };
-
-        let mut changes: Vec<PipelineChange> = self.unassigned.iter().filter_map(assign).collect();
+        let mut changes = Vec::new();
+        for success in &self.unassigned {
+            if let Some(partition) = partition(success.time) {
+                changes.push(PipelineChange::Assign {
+                    success: success.id,
+                    partition,
+                });
+            }
+        }
         if let (Some(schedule), Some(first)) = (self.settings.cluster_schedule()?, self.next_time) {
             let mut tick = if first <= self.handled_until.min(now) {
                 self.delayed_tick(&schedule, first, now)
@@ -249,18 +266,19 @@ impl Launch {
             met,
             backfill,
         } = self.due.clone();
-        let mut set = |name: &str, text: &str| {
-            submission.parameters.retain(|(other, _)| **other != *name);
-            submission.parameters.push((name.into(), Value::text(text)));
-        };
+
         let mut suffix = None;
         match (graph.settings.calendar()?.zip(partition), &met.object) {
             (Some((calendar, number)), _) => {
-                set(&calendar.partitioning().name, &calendar.key(number));
+                set_parameter(
+                    submission,
+                    &calendar.partitioning().name,
+                    &calendar.key(number),
+                );
                 suffix = Some(calendar.short_key(number));
             }
             (None, Some(url)) => {
-                set(OBJECT_PARAMETER, url);
+                set_parameter(submission, OBJECT_PARAMETER, url);
                 submission
                     .context
                     .explicit_parameters
@@ -293,4 +311,9 @@ impl Launch {
         });
         logical_time::bind(graph, &mut submission.parameters, context, now)
     }
+}
+
+fn set_parameter(submission: &mut Submission, name: &str, text: &str) {
+    submission.parameters.retain(|(other, _)| **other != *name);
+    submission.parameters.push((name.into(), Value::text(text)));
 }

@@ -185,8 +185,12 @@ impl Deployments {
 
     /// Whether more due runs fit beside those that exist, and those that runs in progress may trigger.
     pub(crate) fn has_room_for(&self, added: usize, ruleset: &Ruleset) -> bool {
-        let triggered_by = |name: &Arc<str>| self.run_count(name) * self.downstream(name).count();
-        let expected: usize = self.index.with_runs.iter().map(triggered_by).sum();
+        let expected: usize = self
+            .index
+            .with_runs
+            .iter()
+            .map(|name| self.run_count(name) * self.downstream(name).count())
+            .sum();
         self.index.due + expected + added <= ruleset.due_runs as usize
     }
 
@@ -241,12 +245,12 @@ impl Deployments {
                 .map(|to| &**to)
                 .filter(|to| *to != name);
             let closing = upstream.iter().any(|other| other == from).then_some(name);
-            for to in children
+            let started = children
                 .iter()
                 .map(String::as_str)
                 .chain(triggered)
-                .chain(closing)
-            {
+                .chain(closing);
+            for to in started {
                 if to == name {
                     let path = std::iter::successors(Some(from), |successor| {
                         started_by.get(successor).copied()

@@ -27,9 +27,9 @@ impl Leader {
             let settled = session
                 .pending_heartbeats
                 .iter()
-                .rposition(|heartbeat| self.rounds.is_settled(heartbeat.1));
+                .rposition(|heartbeat| self.rounds.is_settled(heartbeat.round));
             let Some(index) = settled else { continue };
-            let (number, _) = session.pending_heartbeats[index];
+            let number = session.pending_heartbeats[index].number;
             session.pending_heartbeats.drain(..=index);
             if session.pending_heartbeats.is_empty() {
                 self.pending_heartbeats.remove(&stream);
@@ -81,16 +81,15 @@ impl Leader {
             .and_then(|known_worker| known_worker.disconnected)
             .filter(|(disconnected, _)| *disconnected == session)
             .map(|(_, at)| at);
-        let live = self
+        let heartbeat_deadline = self
             .current_stream(worker.id)
-            .and_then(|stream| self.sessions.get(&stream));
-        let live = live
+            .and_then(|stream| self.sessions.get(&stream))
             .filter(|live| {
                 live.established()
                     .is_some_and(|established| established.number == session)
             })
             .map(|live| live.last_contact + WORKER_HEARTBEAT_TIMEOUT);
-        let deadline = live.or(disconnected.map(|at| at + RECONNECT_GRACE));
+        let deadline = heartbeat_deadline.or(disconnected.map(|at| at + RECONNECT_GRACE));
         match deadline {
             Some(deadline) if self.now.boot < deadline => {
                 self.next_check = self.next_check.min(deadline)
@@ -131,8 +130,7 @@ impl Leader {
     }
 
     fn check_disconnected(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
-        let is_early = |at| self.now.log < at;
-        if worker.lost_at.is_none_or(is_early) {
+        if worker.lost_at.is_none_or(|at| self.now.log < at) {
             return;
         }
 
@@ -173,31 +171,27 @@ impl Leader {
     /// Closes silent streams, except ready sessions, which are suspended first, and those whose
     /// hello waits for an answer: that worker gives up by itself.
     fn close_silent(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
-        let has_timed_out = |session: &WorkerSession| {
-            self.now.boot >= session.last_contact + WORKER_HEARTBEAT_TIMEOUT
-        };
-        let is_ready = |worker: WorkerId, number| {
-            state
-                .worker(worker)
-                .is_some_and(|worker_info| worker_info.ready_session == Some(number))
-        };
-
-        let is_silent = |session: &WorkerSession| match &session.phase {
-            SessionPhase::Open => has_timed_out(session),
-            SessionPhase::HelloReceived(_) => false,
-            SessionPhase::Established(established) => {
-                has_timed_out(session) && !is_ready(established.worker, established.number)
-            }
-        };
-
         let silent: Vec<StreamNo> = self
             .sessions
             .iter()
-            .filter(|(_, session)| is_silent(session))
+            .filter(|(_, session)| self.is_silent(session, state))
             .map(|(stream, _)| *stream)
             .collect();
         for stream in silent {
             self.close(stream, CloseReason::Silent, out);
+        }
+    }
+
+    fn is_silent(&self, session: &WorkerSession, state: &impl StateView) -> bool {
+        if self.now.boot < session.last_contact + WORKER_HEARTBEAT_TIMEOUT {
+            return false;
+        }
+        match &session.phase {
+            SessionPhase::Open => true,
+            SessionPhase::HelloReceived(_) => false,
+            SessionPhase::Established(established) => state
+                .worker(established.worker)
+                .is_none_or(|worker| worker.ready_session != Some(established.number)),
         }
     }
 
@@ -242,12 +236,10 @@ impl Leader {
         };
         let known_worker = self.workers.entry(worker).or_default();
         known_worker.streams.retain(|other| *other != stream);
-        if let Some(number) = session
-            .established()
-            .filter(|established| !established.is_stale)
-            .map(|established| established.number)
+        if let Some(established) = session.established()
+            && !established.is_stale
         {
-            known_worker.disconnected = Some((number, self.now.boot));
+            known_worker.disconnected = Some((established.number, self.now.boot));
             known_worker.running = session.take_running();
             self.next_check = self.now.boot;
         }

@@ -161,7 +161,7 @@ impl Leader {
     }
 
     /// Opens the session of a worker in this process as if its hello had been answered. The session
-    /// goes into `open_local_session` of the hello in the first batch.
+    /// goes into `local_session` of the hello in the first batch.
     pub fn open_local_session(
         &mut self,
         now: LeaderTime,
@@ -475,9 +475,10 @@ impl Leader {
             .is_some_and(|worker| worker.ready_session == Some(established.number));
         let known_worker = self.workers.entry(established.worker).or_default();
         if is_ready || known_worker.has_pending_commands() || !self.is_up {
+            let round = self.rounds.request(Urgency::Soon);
             session
                 .pending_heartbeats
-                .push((number, self.rounds.request(Urgency::Soon)));
+                .push(session::PendingHeartbeat { number, round });
             self.pending_heartbeats.insert(stream);
         } else {
             // No pending command will make this worker ready, so it must send a new hello.

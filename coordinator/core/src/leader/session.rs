@@ -19,12 +19,18 @@ pub(crate) struct WorkerSession {
     /// Trials whose end is reported and not in the log yet: still shown as running.
     unacknowledged: query::RunningTrials,
     started_checksum: u64,
-    /// Numbers of unacknowledged heartbeats, each with the quorum round that it waits for.
-    pub pending_heartbeats: Vec<(u64, u64)>,
+    pub pending_heartbeats: Vec<PendingHeartbeat>,
     outbox: Vec<ToWorker>,
 }
 
-/// The phases of a stream: `Open → HelloReceived → Answered`, never back.
+/// A heartbeat that is acknowledged once its quorum round is settled.
+#[derive(Debug)]
+pub(crate) struct PendingHeartbeat {
+    pub number: u64,
+    pub round: u64,
+}
+
+/// The phases of a stream: `Open → HelloReceived → Established`, never back.
 #[derive(Debug)]
 pub(crate) enum SessionPhase {
     Open,

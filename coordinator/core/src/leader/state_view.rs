@@ -78,10 +78,6 @@ impl StateView for State {
             .worker_no(hello.worker)
             .and_then(|number| self.worker(number));
 
-        // The state stores a worker's termination time instead of its remaining lifetime.
-        let is_same = |(stored, offered): (&(String, u64), &(String, u64))| {
-            stored.0 == offered.0 && (stored.1 == offered.1 || stored.0 == LIFETIME)
-        };
         worker.is_some_and(|worker| {
             **worker.name == hello.name
                 && worker.cpu_millis == hello.cpu_millis
@@ -93,8 +89,7 @@ impl StateView for State {
                 && self.workers.get(worker.number).certificate == hello.certificate
                 && worker.lost_after == self.ruleset.lost_after_for(hello.lost_after)
                 && worker.unhealthy_reason == hello.unhealthy_reason.as_deref()
-                && worker.resources.len() == hello.resources.len()
-                && worker.resources.iter().zip(&hello.resources).all(is_same)
+                && are_same_resources(worker.resources, &hello.resources)
         })
     }
 
@@ -146,4 +141,13 @@ fn worker_info(worker: &WorkerView<'_>) -> WorkerInfo {
         is_removed: worker.is_removed,
         lost_at: worker.lost_at,
     }
+}
+
+/// Ignores the value of the lifetime: the state stores a worker's termination time instead.
+fn are_same_resources(stored: &[(String, u64)], offered: &[(String, u64)]) -> bool {
+    let mut pairs = stored.iter().zip(offered);
+    stored.len() == offered.len()
+        && pairs.all(|((name, amount), (offered_name, offered_amount))| {
+            name == offered_name && (amount == offered_amount || name == LIFETIME)
+        })
 }

@@ -344,10 +344,9 @@ impl MemberTable {
         })?;
         let grants = Grants::new(role, &scope);
         if !by.administers_cluster() {
-            grants
-                .namespaces
-                .keys()
-                .try_for_each(|namespace| self.check_capacity(namespace))?;
+            for namespace in grants.namespaces.keys() {
+                self.check_capacity(namespace)?;
+            }
         }
 
         let kind = match role {
@@ -477,7 +476,7 @@ impl MemberTable {
             MemberKind::User | MemberKind::External(_) => {
                 let mut grants = member.grants.clone();
                 grants.set(role, scope);
-                // A member without roles would count against the limit of no namespace.
+                // Keep one role, or the member would escape the limit on rows per namespace.
                 if grants.highest_role().is_none()
                     && by.manages(member)
                     && !by.administers_cluster()

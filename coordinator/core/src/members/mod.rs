@@ -38,7 +38,7 @@ pub struct MemberRow {
     /// Unique, ignoring case.
     pub name: String,
     pub kind: MemberKind,
-    /// Empty for workers. With single sign-on, those of the latest session.
+    /// Empty for workers. With single sign-on, the grants of the latest session.
     pub grants: Grants,
     pub creator: String,
     creator_id: Option<MemberId>,
@@ -88,7 +88,7 @@ pub enum TokenKind {
     Session(Grants),
 }
 
-/// The hash of a public key. That of a worker's first key is the worker's id.
+/// The hash of a public key. A worker's id is the hash of its first key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct KeyId(pub u128);
 

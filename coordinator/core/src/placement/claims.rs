@@ -60,25 +60,15 @@ impl Window {
 impl State {
     /// Claims a worker for the first of these classes that any worker can run.
     pub(super) fn claim_worker(&mut self, classes: &[ClassNo], capacity: ClusterCapacity) {
-        let has_claim = |class: &ClassNo| {
-            self.scheduler
-                .claims
-                .iter()
-                .any(|claim| claim.class == *class)
-        };
+        let claims = &self.scheduler.claims;
         let mut classes: Vec<ClassNo> = self
             .startable(classes)
-            .filter(|class| !has_claim(class))
+            .filter(|class| claims.iter().all(|claim| claim.class != *class))
             .collect();
         classes.sort_by_cached_key(|class| self.serving_order(*class));
-        let options = classes.into_iter().map(|class| {
-            let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
-            let claims = workers.map(|worker| Claim { class, worker });
-            let mut claims: Vec<Claim> = claims.filter(|claim| self.is_claimable(*claim)).collect();
-            claims.sort_by_key(|claim| Reverse(self.workers.get(claim.worker).free_cpu_millis()));
-            claims
-        });
-        let claim = options
+        let claim = classes
+            .into_iter()
+            .map(|class| self.possible_claims(class))
             .filter(|claims| !claims.is_empty())
             .take(CLASSES_TRIED_MAX)
             .flatten()
@@ -86,6 +76,17 @@ impl State {
         if let Some(claim) = claim {
             self.add_claim(claim, capacity);
         }
+    }
+
+    /// The claims that a class could make, starting with the worker that has the most free CPUs.
+    fn possible_claims(&self, class: ClassNo) -> Vec<Claim> {
+        let mut claims: Vec<Claim> = (0..self.workers.rows.len() as u32)
+            .map(WorkerNo)
+            .map(|worker| Claim { class, worker })
+            .filter(|claim| self.is_claimable(*claim))
+            .collect();
+        claims.sort_by_key(|claim| Reverse(self.workers.get(claim.worker).free_cpu_millis()));
+        claims
     }
 
     pub(super) fn add_claim(&mut self, claim: Claim, capacity: ClusterCapacity) {
@@ -189,21 +190,20 @@ impl State {
             return 0;
         }
 
-        let slots = |free: u64, need: &dyn Fn(&SchedulingClass) -> u64| {
-            claimants.clone().map(need).fold(free, u64::saturating_sub) / need(class)
-        };
         let worker = self.workers.get(number);
-        let resources = class.placement.amounts.iter().map(|(name, _)| {
-            slots(worker.free_resource(name), &|claimant| {
-                amount_of(&claimant.placement.amounts, name)
-            })
-        });
-        resources.fold(
-            slots(worker.free_cpu_millis(), &|claimant| {
-                claimant.cpu_millis().into()
-            }),
-            u64::min,
-        )
+        let unclaimed_cpu_millis = claimants
+            .clone()
+            .map(|claimant| u64::from(claimant.cpu_millis()))
+            .fold(worker.free_cpu_millis(), u64::saturating_sub);
+        let mut slots = unclaimed_cpu_millis / u64::from(class.cpu_millis());
+        for (name, _) in &class.placement.amounts {
+            let unclaimed = claimants
+                .clone()
+                .map(|claimant| amount_of(&claimant.placement.amounts, name))
+                .fold(worker.free_resource(name), u64::saturating_sub);
+            slots = slots.min(unclaimed / amount_of(&class.placement.amounts, name));
+        }
+        slots
     }
 
     /// Offers what the `previous` claims have withheld again, if the claims have changed.

@@ -79,6 +79,17 @@ impl SchedulingClass {
         }
     }
 
+    /// A copy without the waiting runs, which are derived from the queues.
+    pub fn freeze(&self) -> Self {
+        SchedulingClass {
+            namespace: self.namespace.clone(),
+            placement: self.placement.clone(),
+            pool: self.pool.clone(),
+            waiting: BTreeSet::new(),
+            ..*self
+        }
+    }
+
     /// Milli-CPUs that one trial occupies; at least 1, so that leases are bounded.
     pub fn cpu_millis(&self) -> u32 {
         self.resources.cpu_millis.max(1)
@@ -131,12 +142,11 @@ impl SchedulingClass {
 
     /// The number of trials of the class that a worker has free CPUs and resources for.
     pub fn free_slots(&self, worker: &WorkerRow) -> u64 {
-        let capacity = |(name, amount): &(String, u64)| worker.free_resource(name) / amount;
-        let capacities = self.placement.amounts.iter().map(capacity);
-        capacities
-            .chain([worker.free_cpu_millis() / u64::from(self.cpu_millis())])
-            .min()
-            .unwrap_or(0)
+        let mut slots = worker.free_cpu_millis() / u64::from(self.cpu_millis());
+        for (name, amount) in &self.placement.amounts {
+            slots = slots.min(worker.free_resource(name) / amount);
+        }
+        slots
     }
 
     pub fn add_sample(&mut self, span: Span, ruleset: &Ruleset) {

@@ -93,8 +93,10 @@ impl Scheduler {
             let room = account.lead_limit.saturating_sub(account.lead);
             account.lead += rate.saturating_mul(elapsed).min(room);
             let is_waiting = waiting.contains_key(namespace);
-            account.quota_reserved_for.take_if(|_| !is_waiting);
-            account.overclaiming_since.take_if(|_| !is_waiting);
+            if !is_waiting {
+                account.quota_reserved_for = None;
+                account.overclaiming_since = None;
+            }
             account.leases > 0 || is_waiting
         });
         for namespace in waiting.keys() {
@@ -150,12 +152,10 @@ impl State {
             fair_share,
             ..ClusterCapacity::default()
         };
-        for worker in self
-            .workers
-            .rows
-            .iter()
-            .filter(|worker| worker.is_ready(self.leader_epoch))
-        {
+        for worker in &self.workers.rows {
+            if !worker.is_ready(self.leader_epoch) {
+                continue;
+            }
             capacity.leases += u64::from(self.ruleset.worker_leases);
             capacity.resources = capacity.resources.plus(Allocation {
                 cpu_millis: worker.cpu_millis.into(),
@@ -204,10 +204,11 @@ impl State {
                 .any(|worker| self.is_usable(worker, class))
         };
 
-        let blocked = waiting
+        let blocked: Vec<&Namespace> = waiting
             .iter()
-            .filter(|(_, classes)| self.startable(classes).any(has_worker));
-        let blocked: Vec<&Namespace> = blocked.map(|(namespace, _)| namespace).collect();
+            .filter(|(_, classes)| self.startable(classes).any(has_worker))
+            .map(|(namespace, _)| namespace)
+            .collect();
         let mut accounts = std::mem::take(&mut self.scheduler.accounts);
         for (namespace, account) in &mut accounts {
             if blocked.iter().any(|other| *other != namespace) {
@@ -230,11 +231,6 @@ impl State {
         leases: u64,
         capacity: ClusterCapacity,
     ) -> u128 {
-        let fraction = |part: u64, whole: u64| {
-            (u128::from(part) * WHOLE_SHARE)
-                .checked_div(whole.into())
-                .unwrap_or(0)
-        };
         let fractions = QuotaResource::ALL
             .map(|resource| fraction(used.of(resource), capacity.resources.of(resource)));
         let dominant = fractions
@@ -242,4 +238,11 @@ impl State {
             .fold(fraction(leases, capacity.leases), u128::max);
         dominant / u128::from(self.namespaces.weight(namespace))
     }
+}
+
+/// `part / whole`, scaled to [`WHOLE_SHARE`]; 0 for a resource that no worker has.
+fn fraction(part: u64, whole: u64) -> u128 {
+    (u128::from(part) * WHOLE_SHARE)
+        .checked_div(whole.into())
+        .unwrap_or(0)
 }

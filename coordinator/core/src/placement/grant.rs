@@ -103,17 +103,12 @@ impl State {
     }
 
     fn take_turns(&mut self, round: &mut Round<'_>, out: &mut ApplyOutput) {
-        let contender =
-            |(namespace, classes)| self.contender(namespace, Vec::as_slice(classes), round);
-        let mut contenders: Vec<Contender<'_>> = round.waiting.iter().map(contender).collect();
-        while let Some(index) = match contenders.len() {
-            1 => Some(0),
-            _ => self.scheduler.next_turn(
-                contenders
-                    .iter()
-                    .map(|contender| (contender.namespace, contender.standing)),
-            ),
-        } {
+        let mut contenders: Vec<Contender<'_>> = round
+            .waiting
+            .iter()
+            .map(|(namespace, classes)| self.contender(namespace, classes, round))
+            .collect();
+        while let Some(index) = self.next_contender(&contenders) {
             if round.grants >= self.ruleset.grants {
                 self.scheduler.is_unfinished = true;
                 for search in contenders.iter().flat_map(|contender| &contender.open) {
@@ -140,6 +135,17 @@ impl State {
             }
             self.update_standing(&mut contenders[index], round);
         }
+    }
+
+    /// The position of the contender whose turn it is; None once all have finished.
+    fn next_contender(&self, contenders: &[Contender<'_>]) -> Option<usize> {
+        if contenders.len() == 1 {
+            return Some(0);
+        }
+        let standings = contenders
+            .iter()
+            .map(|contender| (contender.namespace, contender.standing));
+        self.scheduler.next_turn(standings)
     }
 
     /// A namespace that has got more than its fair share starts with the first window again, unless
@@ -170,7 +176,10 @@ impl State {
                 .collect(),
             pairs: 0,
             standing: Standing::default(),
-            overdue: round.shared.and_then(|_| self.oldest_reservation(classes)),
+            overdue: match round.shared {
+                Some(_) => self.oldest_reservation(classes),
+                None => None,
+            },
             claimed: Allocation::default(),
         };
         self.update_standing(&mut contender, round);
@@ -181,8 +190,8 @@ impl State {
         let Some(capacity) = round.shared else { return };
         let next = self
             .startable(contender.classes)
-            .min_by_key(|class| self.serving_order(*class));
-        let next = next.map(|class| self.scheduler.classes[class].allocation());
+            .min_by_key(|class| self.serving_order(*class))
+            .map(|class| self.scheduler.classes[class].allocation());
         contender.standing = self.standing(
             contender.namespace,
             contender.claimed,
@@ -202,20 +211,18 @@ impl State {
         let open = &mut contender.open;
         self.close_searches(open);
         if let Some(claim) = contender.overdue.take() {
-            let mut search = open
+            let search = open
                 .iter()
                 .find(|search| search.class == claim.class)
                 .cloned();
-            if search
-                .as_mut()
-                .is_some_and(|search| self.place(search, false, &mut contender.pairs, round, out))
+            if let Some(mut search) = search
+                && self.place(&mut search, false, &mut contender.pairs, round, out)
             {
                 return TurnResult::Granted;
             }
 
-            if let Some(capacity) = round
-                .shared
-                .filter(|capacity| self.is_justified(claim, *capacity))
+            if let Some(capacity) = round.shared
+                && self.is_justified(claim, capacity)
             {
                 self.add_claim(claim, capacity);
                 contender.claimed.cpu_millis = self.scheduler.cpu_millis(claim.class).into();

@@ -40,14 +40,15 @@ impl State {
         if !self.has_several_workers() {
             return;
         }
-        let files =
-            outputs.iter().filter_map(
+        let files: Vec<InputFile> = outputs
+            .iter()
+            .filter_map(
                 |OutputValue { key, value, .. }| match Artifact::from_output(key, value) {
                     Some(artifact) => large_artifact(&artifact),
                     None => large_data(value),
                 },
-            );
-        let files: Vec<InputFile> = files.collect();
+            )
+            .collect();
         self.record_holder(worker, &files, self.last_applied);
     }
 
@@ -80,13 +81,14 @@ impl State {
         &self,
         run: &RunRow,
         row: u32,
-        lease: (WorkerNo, LogIndex),
+        worker: WorkerNo,
+        granted: LogIndex,
     ) -> u64 {
         if self.file_holders.is_empty() {
             0
         } else {
-            let held = self.held_bytes(&large_inputs(run, row), lease.1);
-            held.get(&lease.0).copied().unwrap_or(0)
+            let held = self.held_bytes(&large_inputs(run, row), granted);
+            held.get(&worker).copied().unwrap_or(0)
         }
     }
 

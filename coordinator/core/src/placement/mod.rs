@@ -90,9 +90,9 @@ impl Scheduler {
 
     fn intern_class(&mut self, new_class: SchedulingClass) -> ClassNo {
         let is_same_class = |class: &SchedulingClass| {
-            let key =
-                |class: &SchedulingClass| (class.resources, class.guarantees, class.is_isolated);
-            key(class) == key(&new_class)
+            class.resources == new_class.resources
+                && class.guarantees == new_class.guarantees
+                && class.is_isolated == new_class.is_isolated
                 && class.namespace == new_class.namespace
                 && class.placement == new_class.placement
                 && class.pool == new_class.pool
@@ -108,24 +108,8 @@ impl Scheduler {
 
     /// Copies the classes without what is derived from the runs.
     pub fn freeze(&self) -> Self {
-        let base = |class: &SchedulingClass| {
-            let mut base = SchedulingClass::new(
-                class.namespace.clone(),
-                class.resources,
-                class.guarantees,
-                class.blocked_since,
-            );
-            base.is_isolated = class.is_isolated;
-            base.mean_duration = class.mean_duration;
-            base.needs_full_scan = class.needs_full_scan;
-            base.cursor = class.cursor;
-            base.reserved = class.reserved;
-            base.pool = class.pool.clone();
-            base.placement = class.placement.clone();
-            base
-        };
         Scheduler {
-            classes: self.classes.iter().map(base).collect(),
+            classes: self.classes.iter().map(SchedulingClass::freeze).collect(),
             candidates: self.candidates.clone(),
             is_unfinished: self.is_unfinished,
             pools: self.pools.clone(),

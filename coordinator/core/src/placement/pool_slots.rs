@@ -113,7 +113,9 @@ impl Scheduler {
             pools.retain(|pool, usage| {
                 let used = usage.used();
                 usage.lost_until.retain(|until| *until > now);
-                freed.extend((usage.used() < used).then(|| (namespace.clone(), pool.clone())));
+                if usage.used() < used {
+                    freed.push((namespace.clone(), pool.clone()));
+                }
                 usage.used() > 0
             });
         }
@@ -145,7 +147,8 @@ impl Scheduler {
         Some(self.pools.usage[&class.namespace].entry(pool).or_default())
     }
 
-    /// Workers that became free while the pool was full were not compared with its classes.
+    /// Makes the classes of a pool search all workers again, because they have missed the workers
+    /// that became free while the pool was full.
     fn rescan(&mut self, namespace: &Namespace, pool: &PoolId) {
         let classes = self
             .classes

@@ -133,40 +133,50 @@ impl State {
         })
     }
 
-    /// Sets quota aside for the one among a namespace's `waiting` classes that has waited too long
-    /// for it. Otherwise smaller steps would use up whatever becomes free.
+    /// Sets quota aside for the class of a namespace that has waited longest for it, once that
+    /// class is overdue. Otherwise smaller steps would use up whatever becomes free.
     pub(super) fn reserve_quota(
         &mut self,
         namespace: &Namespace,
         waiting: &[ClassNo],
         now: LogTime,
     ) {
-        let class = |number: ClassNo| &self.scheduler.classes[number];
         let previous = self.scheduler.account(namespace).quota_reserved_for;
-        let is_overdue = |number: &ClassNo| {
-            let class = class(*number);
-            !class.waiting.is_empty()
-                && now >= class.blocked_since + self.ruleset.reserve_after
-                && self
-                    .exhausted_quota(*number)
-                    .map_or(previous == Some(*number), |quota| !quota.is_too_small())
-                && self
-                    .workers
-                    .rows
-                    .iter()
-                    .any(|worker| self.is_usable(worker, class))
-        };
+        if previous.is_some_and(|class| self.deserves_quota_reservation(class, previous, now)) {
+            return;
+        }
 
-        let next = previous.filter(is_overdue).or_else(|| {
-            waiting
-                .iter()
-                .copied()
-                .filter(is_overdue)
-                .min_by_key(|number| class(*number).blocked_since)
-        });
+        let next = waiting
+            .iter()
+            .copied()
+            .filter(|class| self.deserves_quota_reservation(*class, previous, now))
+            .min_by_key(|class| self.scheduler.classes[*class].blocked_since);
         if next != previous {
             self.scheduler.account_mut(namespace).quota_reserved_for = next;
             self.scheduler.is_unfinished = true;
         }
+    }
+
+    /// Whether a class is overdue, and would start if quota were set aside for it. `holder` is the
+    /// class that has the reservation now.
+    fn deserves_quota_reservation(
+        &self,
+        number: ClassNo,
+        holder: Option<ClassNo>,
+        now: LogTime,
+    ) -> bool {
+        let class = &self.scheduler.classes[number];
+        if class.waiting.is_empty() || now < class.blocked_since + self.ruleset.reserve_after {
+            return false;
+        }
+
+        let needs_reservation = match self.exhausted_quota(number) {
+            // No reservation helps a step that exceeds the whole quota.
+            Some(quota) => !quota.is_too_small(),
+            // Enough quota is free. The holder keeps it while it waits for a worker.
+            None => holder == Some(number),
+        };
+        let mut workers = self.workers.rows.iter();
+        needs_reservation && workers.any(|worker| self.is_usable(worker, class))
     }
 }

@@ -75,42 +75,17 @@ impl State {
     /// Reserved workers are no targets: the trials could not go there and would be prefetched
     /// again.
     pub(crate) fn rebalance(&mut self, out: &mut ApplyOutput) {
-        let leader_epoch = self.leader_epoch;
-        let numbered = || (0..).map(WorkerNo).zip(&self.workers.rows);
         if self.workers.rows.len() < 2 {
             return;
         }
-
-        let overloaded = numbered().filter(|(_, worker)| {
-            worker.first_prefetched != 0 && worker.recalled == 0 && worker.is_ready(leader_epoch)
-        });
-        let Some((from, _)) =
-            overloaded.max_by_key(|(no, row)| (row.leases - row.charged, std::cmp::Reverse(*no)))
-        else {
+        let Some(from) = self.most_loaded_worker() else {
+            return;
+        };
+        let Some(to) = self.idlest_worker_besides(from) else {
             return;
         };
 
-        let idle = numbered().filter(|(no, row)| {
-            let is_free = row.reserved_for.is_empty()
-                && self
-                    .scheduler
-                    .claims
-                    .iter()
-                    .all(|claim| claim.worker != *no);
-            *no != from
-                && is_free
-                && row.first_prefetched == 0
-                && row.is_schedulable(leader_epoch)
-                && row.free_cpu_millis() > 0
-                && !self.has_isolated(row)
-        });
-        let Some((to, row)) =
-            idle.max_by_key(|(no, row)| (row.free_cpu_millis(), std::cmp::Reverse(*no)))
-        else {
-            return;
-        };
-
-        let mut capacity = row.free_cpu_millis();
+        let mut capacity = self.workers.get(to).free_cpu_millis();
         let now = self.log_time();
         let mut fence = Fence(self.workers.get(from).last_lease);
         while let Some(lease) = self.leases.get(fence).filter(|lease| !lease.is_charged) {
@@ -143,5 +118,38 @@ impl State {
             });
             fence = Fence(previous);
         }
+    }
+
+    /// The worker with the most prefetched leases, among the workers without a pending recall.
+    fn most_loaded_worker(&self) -> Option<WorkerNo> {
+        let workers = (0..).map(WorkerNo).zip(&self.workers.rows);
+        let overloaded = workers.filter(|(_, worker)| {
+            worker.first_prefetched != 0
+                && worker.recalled == 0
+                && worker.is_ready(self.leader_epoch)
+        });
+        overloaded
+            .max_by_key(|(no, row)| (row.leases - row.charged, std::cmp::Reverse(*no)))
+            .map(|(no, _)| no)
+    }
+
+    fn idlest_worker_besides(&self, from: WorkerNo) -> Option<WorkerNo> {
+        let workers = (0..).map(WorkerNo).zip(&self.workers.rows);
+        let idle = workers.filter(|(no, row)| {
+            let is_free = row.reserved_for.is_empty()
+                && self
+                    .scheduler
+                    .claims
+                    .iter()
+                    .all(|claim| claim.worker != *no);
+            *no != from
+                && is_free
+                && row.first_prefetched == 0
+                && row.is_schedulable(self.leader_epoch)
+                && row.free_cpu_millis() > 0
+                && !self.has_isolated(row)
+        });
+        idle.max_by_key(|(no, row)| (row.free_cpu_millis(), std::cmp::Reverse(*no)))
+            .map(|(no, _)| no)
     }
 }

@@ -30,23 +30,7 @@ impl State {
                 continue;
             }
 
-            let leader_epoch = self.leader_epoch;
-            let fits = (0..)
-                .map(WorkerNo)
-                .zip(&self.workers.rows)
-                .filter(|(no, worker)| {
-                    // A worker with a limited lifetime might leave before it has capacity.
-                    let outlives_trial = worker.terminates_at().is_none()
-                        || class.placement.required_lifetime().is_none();
-                    let is_free = worker.is_schedulable(leader_epoch)
-                        && !worker.reserved_for.contains_key(&class.namespace);
-                    is_free
-                        && outlives_trial
-                        && class.fits(worker)
-                        && self.next_trial(number, *no).is_ok()
-                });
-            let best = fits.max_by_key(|(no, worker)| (worker.free_cpu_millis(), Reverse(*no)));
-            if let Some((worker, _)) = best {
+            if let Some(worker) = self.worker_to_reserve(number) {
                 self.workers
                     .get_mut(worker)
                     .reserved_for
@@ -56,7 +40,29 @@ impl State {
         }
     }
 
-    /// The reservation of the one among these classes that has waited longest.
+    /// Among the workers that a class may reserve, the one with the most free CPUs.
+    fn worker_to_reserve(&self, number: ClassNo) -> Option<WorkerNo> {
+        let class = &self.scheduler.classes[number];
+        let leader_epoch = self.leader_epoch;
+        let fits = (0..)
+            .map(WorkerNo)
+            .zip(&self.workers.rows)
+            .filter(|(no, worker)| {
+                // A worker with a limited lifetime might leave before it has capacity.
+                let outlives_trial = worker.terminates_at().is_none()
+                    || class.placement.required_lifetime().is_none();
+                let is_free = worker.is_schedulable(leader_epoch)
+                    && !worker.reserved_for.contains_key(&class.namespace);
+                is_free
+                    && outlives_trial
+                    && class.fits(worker)
+                    && self.next_trial(number, *no).is_ok()
+            });
+        let best = fits.max_by_key(|(no, worker)| (worker.free_cpu_millis(), Reverse(*no)));
+        best.map(|(worker, _)| worker)
+    }
+
+    /// The reservation of whichever of these classes has waited longest.
     pub(super) fn oldest_reservation(&self, classes: &[ClassNo]) -> Option<Claim> {
         let row = |class: ClassNo| &self.scheduler.classes[class];
         self.startable(classes)

@@ -17,7 +17,7 @@ use super::scope;
 use crate::ruleset::Ruleset;
 use crate::state::run::RunRow;
 
-/// Parsing this many bytes takes about as long as following an edge, and so does scanning the others.
+/// Parsing, or scanning, this many bytes takes about as long as following an edge.
 const PARSED_BYTES_PER_EDGE: usize = 4;
 const SCANNED_BYTES_PER_EDGE: usize = 32;
 /// Finding a name in a scope takes about as long as following this many edges.
@@ -159,8 +159,7 @@ impl RunRow {
         };
 
         let find = |name: &str| scope::find(self, row, name);
-        let arguments = task.arguments.iter().flatten();
-        let arguments = arguments.map(|argument| {
+        let arguments = task.arguments.iter().flatten().map(|argument| {
             (
                 argument.name(),
                 argument.source(),

@@ -67,14 +67,16 @@ impl State {
                 if by_time_limit { time_limit } else { None },
                 &class.namespace,
             );
-            let demand = demands.entry(key).or_insert_with_key(|key| WorkerDemand {
-                namespace: class.namespace.clone(),
-                cpu_millis: key.0,
-                placement: key.1.clone(),
-                steps: 0,
-                time_limit,
-                workers: self.unavailable_workers(number),
-            });
+            let demand = demands
+                .entry(key)
+                .or_insert_with_key(|(_, placement, ..)| WorkerDemand {
+                    namespace: class.namespace.clone(),
+                    cpu_millis: class.cpu_millis(),
+                    placement: placement.clone(),
+                    steps: 0,
+                    time_limit,
+                    workers: self.unavailable_workers(number),
+                });
             demand.steps += steps;
             demand.time_limit = demand.time_limit.zip(time_limit).map(|(a, b)| a.max(b));
         }
@@ -101,8 +103,9 @@ impl State {
                 let planned = planned.entry(&run.namespace).or_default();
                 let mut steps = u64::from(queue.len).min(self.quota_slots(queue.class, *planned));
                 if let Some(pool) = &self.scheduler.classes[queue.class].pool {
-                    let all = || u64::from(self.scheduler.pools.free_slots(&run.namespace, pool));
-                    let free = free_slots.entry((&run.namespace, pool)).or_insert_with(all);
+                    let free = free_slots.entry((&run.namespace, pool)).or_insert_with(|| {
+                        u64::from(self.scheduler.pools.free_slots(&run.namespace, pool))
+                    });
                     steps = steps.min(*free);
                     *free -= steps;
                 }
@@ -164,8 +167,8 @@ fn longest_time_limit(run: &RunRow, queue: usize) -> Option<Span> {
     let regular = run
         .queues
         .iter()
-        .position(|regular| regular.isolated == Some(queue as u32));
-    let regular = regular.unwrap_or(queue) as u32;
+        .position(|regular| regular.isolated == Some(queue as u32))
+        .unwrap_or(queue) as u32;
     let tasks = run.queue_of.iter().zip(&run.graph.graph.tasks);
     let mut limits = tasks
         .filter(|(index, _)| **index == regular)

@@ -48,8 +48,8 @@ impl InputTracker {
             .map(|argument| argument.name());
         let named = arguments.chain(task.substituted_names());
         inputs.extend(named.filter_map(|name| Some((name.into(), find(name)?))));
-        let input_patterns = task.recorded_input_patterns(&find);
-        let input_patterns: Vec<PathPattern> = input_patterns
+        let input_patterns: Vec<PathPattern> = task
+            .recorded_input_patterns(&find)
             .iter()
             .filter_map(|text| PathPattern::new(text).ok())
             .collect();
@@ -72,9 +72,13 @@ impl InputTracker {
     ) -> BTreeMap<Arc<str>, Value> {
         let mut parameters = BTreeMap::new();
         let mut budget = ATTEMPT_PARAMETERS_BYTES_MAX;
-        let mut views = enclosing.iter().chain([view]);
-        let is_within_budget =
-            views.all(|view| collect_within_budget(view, &mut parameters, &mut budget));
+        let mut is_within_budget = true;
+        for view in enclosing.iter().chain([view]) {
+            if !collect_within_budget(view, &mut parameters, &mut budget) {
+                is_within_budget = false;
+                break;
+            }
+        }
         let mut unemitted = BTreeMap::new();
         if !self.is_single_record {
             self.collect_unemitted(view, &mut unemitted);

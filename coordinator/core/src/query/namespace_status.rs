@@ -26,9 +26,10 @@ pub struct NamespaceStatus {
 impl State {
     /// All namespaces, by name.
     pub fn namespace_statuses(&self) -> Vec<NamespaceStatus> {
-        let status = |namespace: &Namespace, settings: &NamespaceSettings| {
+        let mut all = BTreeMap::new();
+        for (namespace, settings) in &self.namespaces.settings {
             let runs = self.runs.quotas.get(namespace);
-            NamespaceStatus {
+            let status = NamespaceStatus {
                 namespace: namespace.clone(),
                 settings: settings.clone(),
                 used: self.scheduler.account(namespace).used,
@@ -36,15 +37,9 @@ impl State {
                 queued_runs: runs.map_or(0, |runs| runs.queued.len() as u64),
                 waiting_steps: 0,
                 footprint: self.footprint(namespace),
-            }
-        };
-
-        let mut all: BTreeMap<_, _> = self
-            .namespaces
-            .settings
-            .iter()
-            .map(|(namespace, settings)| (namespace, status(namespace, settings)))
-            .collect();
+            };
+            all.insert(namespace, status);
+        }
         for (_, run) in self.runs.live() {
             let Some(status) = all.get_mut(&run.namespace) else {
                 continue;
@@ -56,12 +51,12 @@ impl State {
                 .sum::<u64>();
         }
 
-        for (_, lease) in self
+        let prefetched = self
             .workers
             .rows
             .iter()
-            .flat_map(|worker| self.prefetched(worker))
-        {
+            .flat_map(|worker| self.prefetched(worker));
+        for (_, lease) in prefetched {
             let class = &self.scheduler.classes[lease.class];
             let Some(status) = all.get_mut(&class.namespace) else {
                 continue;

@@ -72,8 +72,10 @@ impl NamespaceView<'_> {
             .iter()
             .filter_map(|task| task.pool.as_ref())
             .collect();
-        let is_undefined =
-            |name: &&String| !self.state.scheduler.pools.sizes[self.namespace].contains_key(*name);
-        names.into_iter().filter(is_undefined).cloned().collect()
+        names
+            .into_iter()
+            .filter(|name| !self.state.scheduler.pools.sizes[self.namespace].contains_key(*name))
+            .cloned()
+            .collect()
     }
 }

@@ -28,11 +28,13 @@ impl RunRow {
         if let Some(preceding) = self.context.preceding_steps() {
             return Some(preceding);
         }
-        let enclosing = || match self.frames.get(self.nodes.get(row).frame).group {
+        if let Some(preceding) = self.own_preceding_steps(row) {
+            return Some(preceding);
+        }
+        match self.frames.get(self.nodes.get(row).frame).group {
             NONE => None,
             group => self.preceding_steps(self.groups.get(group).node),
-        };
-        self.own_preceding_steps(row).or_else(enclosing)
+        }
     }
 
     fn own_preceding_steps(&self, row: u32) -> Option<PrecedingResults> {
@@ -155,8 +157,10 @@ impl FailureCollector<'_> {
         let path = self.run.graph.graph.path(section, no, indices);
         let trial = (summary.last_trial != NONE).then(|| self.run.trials.get(summary.last_trial));
         // Attempts of earlier generations. The last one is the failure that a retry reused.
-        let earlier = self.run.imported(section, no, indices);
-        let earlier = earlier.and_then(|mut earlier| earlier.attempts.pop());
+        let earlier = self
+            .run
+            .imported(section, no, indices)
+            .and_then(|mut record| record.attempts.pop());
         let mut number = earlier.as_ref().map_or(0, |earlier| earlier.number);
         let (reason, lines) = match trial {
             Some(trial) => {

@@ -688,12 +688,11 @@ impl RunRow {
                 (Some(RunLogEntry::Node(record)), items)
             }
             RestartTarget::Item { group, item } => {
-                match (CompositeCursor {
+                let mut cursor = CompositeCursor {
                     next: item,
                     ..self.composite_cursor(group)
-                })
-                .next_entry(state, self)
-                {
+                };
+                match cursor.next_entry(state, self) {
                     Some(CompositeEntry::Frame(frame, block)) => {
                         (Some(RunLogEntry::Frame(frame)), Some(Level::Frame(block)))
                     }
@@ -712,10 +711,7 @@ impl RunRow {
             running: None,
             stack,
         };
-        first
-            .into_iter()
-            .chain(iter::once(inside).flatten())
-            .collect()
+        first.into_iter().chain(inside).collect()
     }
 
     /// Whether an ended item makes its map fail.
@@ -747,7 +743,9 @@ impl RunRow {
             let row = self.frames.get(frame);
             let group = self.groups.get(row.group);
             let inputs = group.initial_values(row.item, self.composite(group).is_loop());
-            views.extend(Some(inputs).filter(|inputs| !inputs.is_empty()));
+            if !inputs.is_empty() {
+                views.push(inputs);
+            }
             views.push(group.view.clone());
             frame = self.nodes.get(group.node).frame;
         }

@@ -99,10 +99,8 @@ impl RunRow {
                 continue;
             }
 
-            for row in index
-                .nodes(function, frame.section)
-                .map(|node| frame.row(node))
-            {
+            for no in index.nodes(function, frame.section) {
+                let row = frame.row(no);
                 let node = self.nodes.get(row);
                 let has_work = if node.status.has_ended() {
                     false

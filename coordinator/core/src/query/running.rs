@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::ids::{Fence, WorkerNo};
-use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeCounts, NodeRecord, NodeStatus};
+use dagmar_common::record::{AttemptStatus, NodeCounts, NodeRecord, NodeStatus};
 use dagmar_common::time::{LogTime, WallTime};
 
 use crate::state::State;
@@ -81,8 +81,11 @@ impl RunningTrials {
 
     /// Shows a leased trial that waits for its CPUs as ready, not as an attempt.
     pub(super) fn adjust(&self, mut node: NodeRecord) -> NodeRecord {
-        let is_running = |attempt: &&mut AttemptRecord| attempt.status == AttemptStatus::Running;
-        let Some(attempt) = node.attempts.last_mut().filter(is_running) else {
+        let Some(attempt) = node
+            .attempts
+            .last_mut()
+            .filter(|attempt| attempt.status == AttemptStatus::Running)
+        else {
             return node;
         };
         match attempt.log.and_then(|log| self.trials.get(&log.fence)) {

@@ -36,8 +36,8 @@ fn find_inherited<'a>(run: &'a RunRow, mut frame: &'a FrameRow, name: &str) -> O
     while frame.group != NONE {
         let group = run.groups.get(frame.group);
         let node = run.nodes.get(group.node);
-        let found = frame_value(run, group, frame, name);
-        let found = found.or_else(|| node.view.get(name).map(|(_, value)| value.clone()));
+        let found = frame_value(run, group, frame, name)
+            .or_else(|| node.view.get(name).map(|(_, value)| value.clone()));
         if found.is_some() {
             return found;
         }

@@ -40,11 +40,10 @@ impl State {
         is_exempt: impl Fn(&Namespace, &RunId) -> bool,
     ) -> ArchiveBacklog {
         let mut backlog = ArchiveBacklog::default();
-        for (_, run) in self
-            .runs
-            .live()
-            .filter(|(_, run)| !run.is_live() && !is_exempt(&run.namespace, &run.id))
-        {
+        for (_, run) in self.runs.live() {
+            if run.is_live() || is_exempt(&run.namespace, &run.id) {
+                continue;
+            }
             backlog.runs += 1;
             backlog.oldest_end = backlog.oldest_end.into_iter().chain(run.ended).min();
         }
@@ -53,11 +52,10 @@ impl State {
 
     pub fn totals(&self) -> StateTotals {
         let mut totals = StateTotals::default();
-        for (_, run) in self
-            .runs
-            .live()
-            .filter(|(_, run)| run.status == RunStatus::Running)
-        {
+        for (_, run) in self.runs.live() {
+            if run.status != RunStatus::Running {
+                continue;
+            }
             totals.runs += 1;
             totals.ready += run
                 .queues
@@ -67,10 +65,10 @@ impl State {
             totals.leased += u64::from(run.leases);
         }
 
-        for worker in self
-            .workers()
-            .filter(|worker| worker.ready_session.is_some())
-        {
+        for worker in self.workers() {
+            if worker.ready_session.is_none() {
+                continue;
+            }
             totals.cpu_millis += u64::from(worker.cpu_millis);
             totals.cpu_millis_used += worker.used_cpu_millis;
         }

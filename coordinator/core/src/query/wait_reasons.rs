@@ -218,9 +218,6 @@ pub enum UnschedulableReason {
     Schedulable,
 }
 
-/// The replicated state, and the trials that one leader knows to be running.
-type LeaderView<'a> = (&'a State, &'a RunningTrials);
-
 /// The reasons why `run`, or its step at `path`, is not progressing. Whether a trial has started is
 /// only as current as `running`.
 pub fn wait_reasons(
@@ -246,15 +243,21 @@ pub fn wait_reasons(
         reasons.push(WaitReason::RunPaused { by: by.clone() });
     }
 
-    match path.map(|path| find_step(row, path)) {
-        None | Some(Some(_)) if row.awaits_admission => reasons.extend(queue_reason(state, row)),
-        None => add_run_reasons((state, running), row, &mut reasons),
-        Some(None) => reasons.push(WaitReason::NoSuchStep),
-        Some(Some(StepLocation::Row(at))) => {
-            add_node_reasons((state, running), row, at, &mut reasons)
+    let mut step = None;
+    if let Some(path) = path {
+        step = find_step(row, path);
+        if step.is_none() {
+            reasons.push(WaitReason::NoSuchStep);
+            return reasons;
         }
-        Some(Some(StepLocation::Ended { status })) => reasons.push(WaitReason::Ended { status }),
-        Some(Some(StepLocation::Unopened { group: number })) => {
+    }
+
+    match step {
+        _ if row.awaits_admission => reasons.extend(queue_reason(state, row)),
+        None => add_run_reasons(state, running, row, &mut reasons),
+        Some(StepLocation::Row(at)) => add_node_reasons(state, running, row, at, &mut reasons),
+        Some(StepLocation::Ended { status }) => reasons.push(WaitReason::Ended { status }),
+        Some(StepLocation::Unopened { group: number }) => {
             let group = row.groups.get(number);
             let noun = row.frame_noun(group);
             reasons.push(WaitReason::ItemPending {
@@ -328,15 +331,19 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
 }
 
 /// Reasons of the steps that wait for something other than another step.
-fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitReason>) {
+fn add_run_reasons(
+    state: &State,
+    running: &RunningTrials,
+    run: &RunRow,
+    reasons: &mut Vec<WaitReason>,
+) {
     let mut approvals = 0;
     let mut others = 0;
     let mut omitted = 0;
-    for frame in run
-        .frames
-        .iter()
-        .filter(|frame| !frame.is_free() && frame.remaining_nodes > 0)
-    {
+    for frame in run.frames.iter() {
+        if frame.is_free() || frame.remaining_nodes == 0 {
+            continue;
+        }
         let section = run.graph.graph.section(frame.section);
         for no in section.nodes() {
             let row = frame.row(no);
@@ -362,7 +369,7 @@ fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitRea
             *listed += 1;
             let path: Arc<str> = run.path(row).into();
             let mut step_reasons = Vec::new();
-            add_node_reasons(view, run, row, &mut step_reasons);
+            add_node_reasons(state, running, run, row, &mut step_reasons);
             let steps = step_reasons.into_iter();
             reasons.extend(steps.map(|reason| WaitReason::Step {
                 path: path.clone(),
@@ -380,7 +387,8 @@ fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitRea
 }
 
 fn add_node_reasons(
-    (state, running): LeaderView<'_>,
+    state: &State,
+    running: &RunningTrials,
     run: &RunRow,
     row: u32,
     reasons: &mut Vec<WaitReason>,
@@ -413,7 +421,7 @@ fn add_node_reasons(
         NodeStatus::Waiting => add_upstream_reasons(running, run, row, reasons),
         NodeStatus::Ready => add_ready_reasons(state, run, row, reasons),
         NodeStatus::Leased if run.task_of(row).is_some() => {
-            reasons.extend(lease_reason((state, running), run, row, attempt));
+            reasons.extend(lease_reason(state, running, run, row, attempt));
         }
         NodeStatus::Leased => add_composite_reasons(state, run, node.link, reasons),
         status => reasons.push(WaitReason::Ended { status }),
@@ -433,7 +441,8 @@ fn add_node_reasons(
 
 /// What a leased task is doing; None if its lease is not live.
 fn lease_reason(
-    (state, running): LeaderView<'_>,
+    state: &State,
+    running: &RunningTrials,
     run: &RunRow,
     row: u32,
     attempt: u32,
@@ -461,7 +470,7 @@ fn lease_reason(
         attempt,
         granted,
         has_started,
-        local_input_bytes: state.local_input_bytes(run, row, (lease.worker, granted)),
+        local_input_bytes: state.local_input_bytes(run, row, lease.worker, granted),
         is_non_idempotent: class.guarantees.at_most_once,
     })
 }

@@ -20,8 +20,8 @@ pub struct ChildRequest {
     pub pipeline: String,
     /// The values of `with`.
     pub parameters: Vec<(Arc<str>, Value)>,
-    /// That of the parent. It is the child's too, if its pipeline has partitions and `parameters`
-    /// does not select one.
+    /// The parent's partition. The child inherits it if its pipeline has partitions and
+    /// `parameters` does not select one.
     pub partition: Option<Partition>,
     /// Goes into the child's `RunDeployment`. At most one submission with it is accepted.
     pub parent: ParentRun,
@@ -106,8 +106,9 @@ impl RunRow {
                 let last = (node.last_trial != NONE).then(|| self.trials.get(node.last_trial));
                 let exit = last
                     .and_then(|trial| trial.reason)
-                    .map(display::exit_reason);
-                let exit = exit.map(|exit| format!(" ({exit})")).unwrap_or_default();
+                    .map(display::exit_reason)
+                    .map(|exit| format!(" ({exit})"))
+                    .unwrap_or_default();
                 format!(
                     "not ready{exit}; next poll at {}{timeout}",
                     next.rfc3339_seconds()

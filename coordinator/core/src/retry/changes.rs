@@ -98,7 +98,8 @@ impl GraphChanges {
         external: &ExternalChanges<'_>,
     ) -> GraphChanges {
         let mut comparison = Comparison {
-            graphs: [earlier, changed],
+            earlier,
+            changed,
             external,
             output_names: OnceCell::new(),
             deciding: Vec::new(),
@@ -174,8 +175,12 @@ impl GraphChanges {
 
     /// Why the step at a dot path runs again, if the cause lies in the step itself.
     pub(super) fn own_reasons(&self, path: &str) -> Vec<PlanReason> {
-        let reasons = self.reasons.get(&wildcard_path(path)).into_iter();
-        let reasons = reasons.chain(self.instances.get(path)).flatten();
+        let reasons = self
+            .reasons
+            .get(&wildcard_path(path))
+            .into_iter()
+            .chain(self.instances.get(path))
+            .flatten();
         reasons
             .filter(|reason| !reason.is_inherited())
             .cloned()
@@ -241,8 +246,8 @@ fn self_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
 }
 
 struct Comparison<'a> {
-    /// The earlier graph and the changed one.
-    graphs: [&'a Graph; 2],
+    earlier: &'a Graph,
+    changed: &'a Graph,
     external: &'a ExternalChanges<'a>,
     output_names: OnceCell<OutputNames>,
     /// The changed parameters that decide whether, or with which values, the current step runs:
@@ -260,19 +265,19 @@ impl Comparison<'_> {
         earlier: Option<SectionNo>,
         number: SectionNo,
     ) -> bool {
-        let [graph, changed] = self.graphs;
+        let changed = self.changed;
         let section = changed.section(number);
         let earlier_steps = earlier
-            .map(|earlier| steps_by_name(graph, earlier))
+            .map(|earlier| steps_by_name(self.earlier, earlier))
             .unwrap_or_default();
         let current = steps_by_name(changed, number);
-        let reordered = self.reordered_writers(prefix, [&earlier_steps, &current]);
+        let reordered = self.reordered_writers(prefix, &earlier_steps, &current);
         let mut reasons = BTreeMap::new();
         let mut reevaluated = BTreeSet::new();
-        for node in section
-            .nodes()
-            .filter(|node| !section.kind(*node).is_terminal())
-        {
+        for node in section.nodes() {
+            if section.kind(node).is_terminal() {
+                continue;
+            }
             let name = section.name(node);
             let path = format!("{prefix}{name}");
             let deciding = self.deciding_at(number, node);
@@ -299,10 +304,11 @@ impl Comparison<'_> {
                     .contains(&format!("{prefix}{}", section.name(*node)))
         };
 
-        let sources = reasons
+        let sources: Vec<NodeNo> = reasons
             .iter()
-            .filter(|(node, step_reasons)| !step_reasons.is_empty() || is_partly(node));
-        let sources: Vec<NodeNo> = sources.map(|(node, _)| *node).collect();
+            .filter(|(node, step_reasons)| !step_reasons.is_empty() || is_partly(node))
+            .map(|(node, _)| *node)
+            .collect();
         let has_removed_steps = earlier_steps.keys().any(|name| !current.contains_key(name));
         let differs = has_removed_steps || !sources.is_empty();
         if differs {
@@ -345,7 +351,7 @@ impl Comparison<'_> {
 
     /// The changed parameters that the condition of a node, or its composite, may read.
     fn deciding_at(&self, section: SectionNo, node: NodeNo) -> Vec<Arc<str>> {
-        let graph = self.graphs[1];
+        let graph = self.changed;
         let when = graph
             .condition(section, node)
             .and_then(|condition| condition.when.as_deref())
@@ -368,13 +374,14 @@ impl Comparison<'_> {
     fn reordered_writers<'g>(
         &self,
         prefix: &str,
-        [previous, current]: [&BTreeMap<&'g str, StepInfo<'g>>; 2],
+        previous: &BTreeMap<&'g str, StepInfo<'g>>,
+        current: &BTreeMap<&'g str, StepInfo<'g>>,
     ) -> BTreeMap<&'g str, Arc<str>> {
-        let common = previous
+        let common: Vec<&str> = previous
             .keys()
             .copied()
-            .filter(|name| current.contains_key(name));
-        let common: Vec<&str> = common.collect();
+            .filter(|name| current.contains_key(name))
+            .collect();
         let ordered = |steps: &BTreeMap<&str, StepInfo<'_>>, mut names: Vec<&'g str>| {
             names.sort_by_key(|name| steps[name].rank);
             names
@@ -386,12 +393,8 @@ impl Comparison<'_> {
         let output_names = self.output_names.get_or_init(self.external.output_names);
         let mut writers: BTreeMap<&Arc<str>, Vec<&str>> = BTreeMap::new();
         for step in common {
-            for value in output_names
-                .0
-                .get(&format!("{prefix}{step}"))
-                .into_iter()
-                .flatten()
-            {
+            let written = output_names.0.get(&format!("{prefix}{step}"));
+            for value in written.into_iter().flatten() {
                 writers.entry(value).or_default().push(step);
             }
         }
@@ -409,20 +412,14 @@ impl Comparison<'_> {
         match kinds {
             [NodeKind::Task(earlier), NodeKind::Task(task)] => {
                 self.changes.tasks.push(path.to_owned());
-                self.compare_tasks(
-                    path,
-                    self.graphs[0].task(earlier),
-                    self.graphs[1].task(task),
-                )
+                self.compare_tasks(path, self.earlier.task(earlier), self.changed.task(task))
             }
             [NodeKind::Composite(earlier), NodeKind::Composite(composite)] => {
                 self.compare_composites(path, Some(earlier), composite)
             }
-            [NodeKind::Wait(earlier), NodeKind::Wait(wait)] => self.compare_waits(
-                path,
-                self.graphs[0].wait(earlier),
-                self.graphs[1].wait(wait),
-            ),
+            [NodeKind::Wait(earlier), NodeKind::Wait(wait)] => {
+                self.compare_waits(path, self.earlier.wait(earlier), self.changed.wait(wait))
+            }
             [_, NodeKind::Composite(composite)] => {
                 self.compare_composites(path, None, composite);
                 vec![PlanReason::DefinitionChanged("step type")]
@@ -435,10 +432,11 @@ impl Comparison<'_> {
                 if matches!(kind, NodeKind::Task(_)) {
                     self.changes.tasks.push(path.to_owned());
                 }
-                (earlier != kind)
-                    .then_some(PlanReason::DefinitionChanged("step type"))
-                    .into_iter()
-                    .collect()
+                if earlier == kind {
+                    Vec::new()
+                } else {
+                    vec![PlanReason::DefinitionChanged("step type")]
+                }
             }
         }
     }
@@ -469,9 +467,13 @@ impl Comparison<'_> {
             wait.is_approval() || wait.referenced_names().any(|referenced| referenced == name)
         };
         let list = self.changes.enclosing_list(path).map(|(name, _)| name);
-        let parameters = self.external.parameters.iter();
-        let parameters = parameters.filter(|name| Some(*name) != list && is_used(name));
-        let parameters = parameters.cloned().map(PlanReason::ParameterChanged);
+        let parameters = self
+            .external
+            .parameters
+            .iter()
+            .filter(|name| Some(*name) != list && is_used(name))
+            .cloned()
+            .map(PlanReason::ParameterChanged);
         difference
             .map(PlanReason::DefinitionChanged)
             .into_iter()
@@ -530,8 +532,8 @@ impl Comparison<'_> {
         let name = items
             .source_names()
             .find_map(|name| self.external.parameters.get(name))?;
-        let graph = self.graphs[1];
-        let section = self.graphs[1].section(*body);
+        let graph = self.changed;
+        let section = self.changed.section(*body);
         let is_plain = |node| {
             !matches!(section.kind(node), NodeKind::Composite(_))
                 && graph.condition(*body, node).is_none()
@@ -548,15 +550,15 @@ impl Comparison<'_> {
         earlier: Option<CompositeNo>,
         composite: CompositeNo,
     ) -> Vec<PlanReason> {
-        let [graph, changed] = self.graphs;
-        let earlier = earlier.map(|earlier| graph.composite(earlier));
+        let changed = self.changed;
+        let earlier = earlier.map(|earlier| self.earlier.composite(earlier));
         let composite = changed.composite(composite);
         let list = self.edited_list(path, &composite.mode);
         let mut differs = list.is_some();
         let mut earlier_sections = BTreeMap::new();
-        self.changes
-            .lists
-            .extend(list.map(|list| (path.to_owned(), list)));
+        if let Some(list) = list {
+            self.changes.lists.insert(path.to_owned(), list);
+        }
         if let Some(earlier) = earlier {
             let sections = earlier.sections().into_iter().enumerate();
             earlier_sections.extend(
@@ -610,13 +612,13 @@ fn propagate_downstream(
     reasons: &mut BTreeMap<NodeNo, Vec<PlanReason>>,
 ) {
     let section = graph.section(number);
-    let finalizers = graph.conditions.iter();
-    let finalizers =
-        finalizers.filter(|condition| condition.section == number && condition.ends_section);
+    let finalizers = graph
+        .conditions
+        .iter()
+        .filter(|condition| condition.section == number && condition.ends_section);
     for node in finalizers.map(|condition| condition.node) {
-        if let Some(step_reasons) = reasons
-            .get_mut(&node)
-            .filter(|step_reasons| step_reasons.is_empty())
+        if let Some(step_reasons) = reasons.get_mut(&node)
+            && step_reasons.is_empty()
         {
             step_reasons.push(PlanReason::FollowsAllSteps);
             sources.push(node);
@@ -625,9 +627,8 @@ fn propagate_downstream(
 
     while let Some(node) = sources.pop() {
         for target in section.edges(node).targets {
-            if let Some(step_reasons) = reasons
-                .get_mut(target)
-                .filter(|step_reasons| step_reasons.is_empty())
+            if let Some(step_reasons) = reasons.get_mut(target)
+                && step_reasons.is_empty()
             {
                 step_reasons.push(PlanReason::DependsOn(section.name(node).to_owned()));
                 sources.push(*target);
@@ -718,11 +719,11 @@ fn steps_by_name(graph: &Graph, number: SectionNo) -> BTreeMap<&str, StepInfo<'_
         }
     }
 
-    let named = section
-        .nodes()
-        .zip(needs)
-        .filter(|(node, _)| !section.kind(*node).is_terminal());
-    let named = named.map(|(node, mut needs)| {
+    let mut steps = BTreeMap::new();
+    for (node, mut needs) in section.nodes().zip(needs) {
+        if section.kind(node).is_terminal() {
+            continue;
+        }
         needs.sort_unstable();
         let condition = graph.condition(number, node).map(|condition| {
             let states = condition
@@ -738,15 +739,13 @@ fn steps_by_name(graph: &Graph, number: SectionNo) -> BTreeMap<&str, StepInfo<'_
             };
             (condition, states)
         });
-        (
-            section.name(node),
-            StepInfo {
-                kind: section.kind(node),
-                rank: section.rank(node),
-                needs,
-                condition,
-            },
-        )
-    });
-    named.collect()
+        let step = StepInfo {
+            kind: section.kind(node),
+            rank: section.rank(node),
+            needs,
+            condition,
+        };
+        steps.insert(section.name(node), step);
+    }
+    steps
 }

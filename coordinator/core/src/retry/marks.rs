@@ -169,11 +169,11 @@ fn parse(
         return Err(not_inline());
     }
 
-    let value = match kind {
+    let parsed = match kind {
         ParameterKind::Any => Some(kinds.parse(name, text)),
         kind => kind.parse(text),
     };
-    let value = value.ok_or_else(|| MarkError::WrongType {
+    let value = parsed.ok_or_else(|| MarkError::WrongType {
         name: name.to_owned(),
         kind,
     })?;

@@ -238,13 +238,11 @@ impl<'a> RetryPlanner<'a> {
                 .map_err(RetryError::CannotMark)?;
         }
 
-        let is_chosen = |path: &str| self.selection.covers(path) || self.marks.contains(path);
-        for path in self
-            .outcomes
-            .executed_non_idempotent()
-            .filter(|path| !is_chosen(path))
-        {
-            rerun.protect(path)?;
+        for path in self.outcomes.executed_non_idempotent() {
+            let is_chosen = self.selection.covers(path) || self.marks.contains(path);
+            if !is_chosen {
+                rerun.protect(path)?;
+            }
         }
 
         let outdated = rerun.first_outdated(self.graph, &self.outcomes);
@@ -317,11 +315,8 @@ impl RerunSet {
             return Err(MarkError::NotFailed { path });
         }
 
-        // The path might then stand for another item.
-        let is_in_changed_frame = |changes: &GraphChanges| changes.is_in_changed_frame(step);
-        if self.follows_selection(marks::parent(step))
-            || self.changes.as_ref().is_some_and(is_in_changed_frame)
-        {
+        // In a frame that restarts, the path might stand for another item.
+        if self.follows_selection(marks::parent(step)) || self.is_in_changed_frame(step) {
             return Err(MarkError::InRestartedFrame { path });
         }
         Ok(())
@@ -345,8 +340,7 @@ impl RerunSet {
             return Ok(());
         }
 
-        let is_in_changed_frame = |changes: &GraphChanges| changes.is_in_changed_frame(path);
-        if self.follows_selection(path) || self.changes.as_ref().is_some_and(is_in_changed_frame) {
+        if self.follows_selection(path) || self.is_in_changed_frame(path) {
             return Err(RetryError::NotIdempotent { path: path.clone() });
         }
         self.protected.insert(path.clone());
@@ -399,9 +393,17 @@ impl RerunSet {
 
     /// Whether the step, or something around it, runs again.
     fn contains(&self, path: &str) -> bool {
-        let is_changed =
-            |changes: &GraphChanges| changes.is_affected(path) && !self.protected.contains(path);
-        self.follows_selection(path) || self.changes.as_ref().is_some_and(is_changed)
+        self.follows_selection(path)
+            || self
+                .changes
+                .as_ref()
+                .is_some_and(|changes| changes.is_affected(path) && !self.protected.contains(path))
+    }
+
+    fn is_in_changed_frame(&self, path: &str) -> bool {
+        self.changes
+            .as_ref()
+            .is_some_and(|changes| changes.is_in_changed_frame(path))
     }
 
     fn follows_selection(&self, path: &str) -> bool {
@@ -447,10 +449,11 @@ impl RetryPlan {
 
     /// Whether all the items succeeded without outputs and are not retried.
     fn reuses_all(&self, repeated: &RepeatedFrames) -> bool {
-        let is_plain =
-            |node: &NodeRecord| node.status == NodeStatus::Succeeded && node.outputs.is_empty();
         self.source.is_none()
-            && repeated.nodes.iter().all(is_plain)
+            && repeated
+                .nodes
+                .iter()
+                .all(|node| node.status == NodeStatus::Succeeded && node.outputs.is_empty())
             && !self.rerun.intersects(repeated)
     }
 

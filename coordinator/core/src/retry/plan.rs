@@ -69,10 +69,10 @@ impl RerunSearch<'_> {
 
         let mut sources = Vec::new();
         let mut rerun_nodes = BTreeSet::new();
-        for node in section
-            .nodes()
-            .filter(|node| !section.kind(*node).is_terminal())
-        {
+        for node in section.nodes() {
+            if section.kind(node).is_terminal() {
+                continue;
+            }
             let path = graph.path(number, node, indices);
             let is_unhandled = || !section.has_on_failure(node) || led_to_fail.contains(&node);
             let is_cause = match outcomes.get(&path) {
@@ -138,8 +138,11 @@ impl RerunSearch<'_> {
             }
         }
         while let Some(node) = sources.pop() {
-            let targets = section.edges(node).targets.iter();
-            sources.extend(targets.copied().filter(|target| reached.insert(*target)));
+            for &target in section.edges(node).targets {
+                if reached.insert(target) {
+                    sources.push(target);
+                }
+            }
         }
 
         for node in reached {
@@ -150,8 +153,9 @@ impl RerunSearch<'_> {
             }
         }
 
-        let is_composite = |node: &NodeNo| matches!(section.kind(*node), NodeKind::Composite(_));
-        self.rerun.reopens_composites |= rerun_nodes.iter().any(is_composite);
+        self.rerun.reopens_composites |= rerun_nodes
+            .iter()
+            .any(|node| matches!(section.kind(*node), NodeKind::Composite(_)));
         self.rerun
             .paths
             .extend(rerun_nodes.into_iter().map(|node| path(node).into()));
@@ -172,11 +176,10 @@ impl RerunSearch<'_> {
             .is_some_and(|changes| changes.is_partly_changed(path));
 
         // Cancelled: some frames never started. Failed without frames: its parameter was missing.
-        let mut is_source = is_changed
-            || is_cause
-                && (self.outcomes.get(path) == StepOutcome::Cancelled
-                    || self.outcomes.frames(path).next().is_none());
-        self.rerun.continues_composites |= self.outcomes.get(path) == StepOutcome::Cancelled;
+        let is_cancelled = self.outcomes.get(path) == StepOutcome::Cancelled;
+        let has_unopened_frames = is_cancelled || self.outcomes.frames(path).next().is_none();
+        let mut is_source = is_changed || (is_cause && has_unopened_frames);
+        self.rerun.continues_composites |= is_cancelled;
         let outcomes = self.outcomes;
         let frames = outcomes.frames(path).flat_map(|key| {
             composite

@@ -98,32 +98,31 @@ impl PlanSummary {
         let reused = instances.reused;
         let rerun = instances.rerun.saturating_add_signed(growth);
         let changed = [changes.reasons_for(path), instances.changed_inputs].concat();
-        let because = |reason| vec![reason];
-        let (action, mut reasons) = match (rerun > 0, reused + instances.failed > 0) {
-            (false, _) if instances.marked > 0 => (TaskAction::Reuse, Vec::new()),
-            (false, true) if !changed.is_empty() => (
-                TaskAction::Reuse,
-                because(PlanReason::NotIdempotent(changed)),
-            ),
-            _ if !changed.is_empty() => (TaskAction::Run, changed),
-            (true, _) => (
-                TaskAction::Run,
-                because(instances.reason.unwrap_or(PlanReason::NewItem)),
-            ),
-            (false, true) if instances.failed > 0 => {
-                (TaskAction::Reuse, because(PlanReason::FailedButNotSelected))
-            }
-            (false, true) => (TaskAction::Reuse, Vec::new()),
-            (false, false) if instances.skipped > 0 => {
-                (TaskAction::Skip, because(PlanReason::SkippedBefore))
-            }
-            (false, false) if self.is_in_settled_step(path) => {
-                (TaskAction::Skip, because(PlanReason::NotReached))
-            }
-            (false, false) => (TaskAction::Run, because(PlanReason::NotReached)),
-        };
+        let has_results = reused + instances.failed > 0;
 
-        reasons.extend((instances.marked > 0).then_some(PlanReason::MarkedSucceeded));
+        let (action, mut reasons) = if rerun == 0 && instances.marked > 0 {
+            (TaskAction::Reuse, Vec::new())
+        } else if rerun == 0 && has_results && !changed.is_empty() {
+            (TaskAction::Reuse, vec![PlanReason::NotIdempotent(changed)])
+        } else if !changed.is_empty() {
+            (TaskAction::Run, changed)
+        } else if rerun > 0 {
+            let reason = instances.reason.unwrap_or(PlanReason::NewItem);
+            (TaskAction::Run, vec![reason])
+        } else if instances.failed > 0 {
+            (TaskAction::Reuse, vec![PlanReason::FailedButNotSelected])
+        } else if has_results {
+            (TaskAction::Reuse, Vec::new())
+        } else if instances.skipped > 0 {
+            (TaskAction::Skip, vec![PlanReason::SkippedBefore])
+        } else if self.is_in_settled_step(path) {
+            (TaskAction::Skip, vec![PlanReason::NotReached])
+        } else {
+            (TaskAction::Run, vec![PlanReason::NotReached])
+        };
+        if instances.marked > 0 {
+            reasons.push(PlanReason::MarkedSucceeded);
+        }
         TaskPlan {
             path: path.to_owned(),
             action,

@@ -1,5 +1,5 @@
-//! The budgets of a run. Open items are throttled. What a run retains cannot be, so it is charged,
-//! and the run is stopped if its namespace has no room for it.
+//! The budgets of a run. Open items are throttled. What a run retains cannot be throttled, so it is
+//! charged, and the run is stopped if its namespace has no room for it.
 
 use dagmar_common::lease::{Outcome, TrialStatus};
 use dagmar_common::scope::ValueView;
@@ -56,7 +56,8 @@ impl RunTurn<'_> {
     }
 
     /// Stops the run as its time limit would, so that its finalizers run and it keeps the results of
-    /// earlier generations. Those can expand too, so the second time it gives them up.
+    /// earlier generations. Both can make the run grow further, so a run that is oversized after a
+    /// stop is abandoned without them.
     pub fn stop_if_oversized(&mut self) {
         if !self.is_oversized() {
             return;

@@ -23,7 +23,7 @@ use crate::state::frame::FrameFlags;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::{AgendaItem, RunRow};
 
-/// A copy of such an item takes less than the entry that refers to it.
+/// Items up to this length are copied instead of shared: a copy is smaller than a reference.
 const SHORT_ITEM_BYTES_MAX: usize = 32;
 
 /// The frame that a composite opens next.
@@ -142,7 +142,7 @@ impl RunTurn<'_> {
             .collect();
         let body = self.run.body(self.run.groups.get(group), item);
         self.run.agenda.push(AgendaItem::OpenFrames { group });
-        let frame = self.open_frame(body, group, (item, next.start, next.end), indices);
+        let frame = self.open_frame(body, group, item, next.start..next.end, indices);
         self.bind_item(frame);
         if is_halted {
             self.run
@@ -212,8 +212,10 @@ impl RunTurn<'_> {
         if item.len() > SHORT_ITEM_BYTES_MAX
             && let Some(items) = self.run.composite(group).items()
         {
-            let copy = |(_, text): (&str, &str)| Value::from_raw_json(text);
-            let values: Vec<Value> = items.bindings(item).map(copy).collect();
+            let values: Vec<Value> = items
+                .bindings(item)
+                .map(|(_, text)| Value::from_raw_json(text))
+                .collect();
             bytes = bytes.max(values.iter().map(|value| value.raw_json().len()).sum());
             self.run.frames.get_mut(frame).item_values = values;
         }
@@ -224,8 +226,9 @@ impl RunTurn<'_> {
     fn max_open_frames(&self, group: u32) -> u32 {
         let composite = self.run.composite(self.run.groups.get(group));
         composite.max_parallel().unwrap_or_else(|| {
-            let twice = u32::try_from(self.capacity / 500).unwrap_or(u32::MAX);
-            twice.max(self.ruleset.map_frames_open)
+            // `capacity` is in milli-CPUs.
+            let two_per_cpu = u32::try_from(self.capacity / 500).unwrap_or(u32::MAX);
+            two_per_cpu.max(self.ruleset.map_frames_open)
         })
     }
 
@@ -598,11 +601,15 @@ fn choose_branch(value: &Value, branches: &[Branch], has_default: bool) -> Optio
         _ => json,
     };
 
-    let is_match = |branch: &Branch| [json, &bare, python].contains(&branch.name.as_str());
-    let index = branches[..last].iter().position(is_match);
-    index
-        .or(has_default.then_some(last))
-        .map(|index| index as u32)
+    let spellings = [json, &bare, python];
+    let named = branches[..last]
+        .iter()
+        .position(|branch| spellings.contains(&branch.name.as_str()));
+    match named {
+        Some(index) => Some(index as u32),
+        None if has_default => Some(last as u32),
+        None => None,
+    }
 }
 
 impl RunTurn<'_> {

@@ -12,8 +12,10 @@ pub(crate) fn failure_causes(
     section: &Section,
     status: impl Fn(NodeNo) -> NodeStatus,
 ) -> BTreeSet<NodeNo> {
-    let is_fail = |node: &NodeNo| section.kind(*node) == NodeKind::Fail;
-    let fail_nodes: Vec<NodeNo> = section.nodes().filter(is_fail).collect();
+    let fail_nodes: Vec<NodeNo> = section
+        .nodes()
+        .filter(|node| section.kind(*node) == NodeKind::Fail)
+        .collect();
     if fail_nodes.is_empty() {
         return BTreeSet::new();
     }

@@ -2,14 +2,14 @@
 //!
 //! Finalizers run after a stop, too, with one attempt and a time limit of their own.
 
-use dagmar_common::graph::{EdgeKind, FinalizerKind, NodeKind};
+use dagmar_common::graph::{EdgeKind, FinalizerKind, NodeKind, Section};
 use dagmar_common::ids::NodeNo;
 use dagmar_common::record::NodeStatus;
 
 use crate::rules::RunTurn;
 use crate::state::footprint;
 use crate::state::frame::FrameFlags;
-use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::node::{EndReason, NONE, NodeFlags, NodeRow};
 use crate::state::run::{AgendaItem, RunRow, StopReason};
 use crate::state::timer::TimerEvent;
 
@@ -124,25 +124,14 @@ impl RunTurn<'_> {
         let row = self.run.frames.get(frame);
         let section = self.run.graph.graph.section(row.section);
         self.units += section.len() / self.ruleset.edges_per_unit;
-        let fails = |no: NodeNo| {
-            let node = self.run.nodes.get(row.row(no));
-            let leads_to_fail = |kind| {
-                let mut edges = section.edges(no).iter();
-                edges.any(|(edge_kind, to)| edge_kind == kind && section.kind(to) == NodeKind::Fail)
-            };
-            match node.status {
-                NodeStatus::Failed => {
-                    !section.has_on_failure(no) || leads_to_fail(EdgeKind::OnFailure)
-                }
-                NodeStatus::Succeeded => leads_to_fail(EdgeKind::Next),
-                _ => node.end_reason.is_bypassed() && leads_to_fail(EdgeKind::Next),
+        for no in section.nodes() {
+            let is_regular =
+                !section.kind(no).is_terminal() && self.run.finalizer(row.row(no)).is_none();
+            if is_regular && fails_section(section, no, self.run.nodes.get(row.row(no))) {
+                return true;
             }
-        };
-
-        let is_finalizer = |no| self.run.finalizer(row.row(no)).is_some();
-        section
-            .nodes()
-            .any(|no| !section.kind(no).is_terminal() && !is_finalizer(no) && fails(no))
+        }
+        false
     }
 
     /// Whether a node whose edges have all ended may proceed; a finalizer may also have to wait
@@ -236,4 +225,19 @@ impl RunTurn<'_> {
             self.timers.remove(timer);
         }
     }
+}
+
+/// Whether a node has ended with an unhandled failure, or has taken an edge to `fail`.
+fn fails_section(section: &Section, no: NodeNo, node: &NodeRow) -> bool {
+    let taken = match node.status {
+        NodeStatus::Failed if !section.has_on_failure(no) => return true,
+        NodeStatus::Failed => EdgeKind::OnFailure,
+        NodeStatus::Succeeded => EdgeKind::Next,
+        _ if node.end_reason.is_bypassed() => EdgeKind::Next,
+        _ => return false,
+    };
+    section
+        .edges(no)
+        .iter()
+        .any(|(kind, to)| kind == taken && section.kind(to) == NodeKind::Fail)
 }

@@ -1,5 +1,6 @@
 //! Opening and ending frames. The end of the root frame ends the run.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use dagmar_common::ids::SectionNo;
@@ -19,7 +20,8 @@ impl RunTurn<'_> {
         &mut self,
         section: SectionNo,
         group: u32,
-        (item, item_start, item_end): (u32, u32, u32),
+        item: u32,
+        item_text: Range<u32>,
         indices: Arc<[u32]>,
     ) -> u32 {
         let length = self.run.graph.graph.section(section).len();
@@ -27,8 +29,8 @@ impl RunTurn<'_> {
             section,
             group,
             item,
-            item_start,
-            item_end,
+            item_start: item_text.start,
+            item_end: item_text.end,
             first_row: NONE,
             remaining_nodes: length,
             remaining_steps: self
@@ -77,10 +79,9 @@ impl RunTurn<'_> {
 
     /// Starts the heads, which wait for no edge, and skips nodes that no head leads to.
     pub(super) fn start_frame(&mut self, frame: u32, from: u32, unit_limit: u32) {
-        let (first, section) = {
-            let row = self.run.frames.get(frame);
-            (row.first_row, row.section)
-        };
+        let row = self.run.frames.get(frame);
+        let first = row.first_row;
+        let section = row.section;
         let length = self.run.graph.graph.section(section).len();
         let mut cursor = from;
         let mut scanned = 0;

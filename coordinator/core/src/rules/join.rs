@@ -108,10 +108,9 @@ impl RunTurn<'_> {
     /// Replays the edges from all other ended nodes of the frame into the restarted `rows`.
     pub(super) fn replay_edges(&mut self, frame: u32, rows: &BTreeSet<u32>) {
         let graph = self.run.graph.clone();
-        let (first, section) = {
-            let row = self.run.frames.get(frame);
-            (row.first_row, graph.graph.section(row.section))
-        };
+        let row = self.run.frames.get(frame);
+        let first = row.first_row;
+        let section = graph.graph.section(row.section);
         for no in section.nodes().filter(|no| !rows.contains(&(first + no.0))) {
             if !self.run.nodes.get(first + no.0).status.has_ended() {
                 continue;

@@ -184,7 +184,9 @@ impl RunTurn<'_> {
                 break;
             }
             count += 1;
-            previous = if count == 1 { trial.previous } else { previous };
+            if count == 1 {
+                previous = trial.previous;
+            }
             index = trial.previous;
         }
 

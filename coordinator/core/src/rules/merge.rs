@@ -38,8 +38,9 @@ impl RunTurn<'_> {
         let composite = graph.graph.composite(row.composite);
         let mut names = self.take_merged_values(group, makes_lists);
 
-        let failures_as = composite.allowance();
-        let failures_as = failures_as.map(|allowance| Arc::from(allowance.failures_as.as_str()));
+        let failures_as = composite
+            .allowance()
+            .map(|allowance| Arc::from(allowance.failures_as.as_str()));
         if let Some(name) = &failures_as {
             names.remove::<Arc<str>>(name);
         }
@@ -185,9 +186,9 @@ impl GroupRow {
                 break;
             }
             let item = self.displayed_item(*index);
-            let item = item.as_ref().map_or("null", Value::raw_json);
+            let json = item.as_ref().map_or("null", Value::raw_json);
             let separator = if entries.is_empty() { "" } else { ", " };
-            entries += &format!("{separator}{{\"index\": {index}, \"item\": {item}}}");
+            entries += &format!("{separator}{{\"index\": {index}, \"item\": {json}}}");
         }
         Value::from_raw_json(format!("[{entries}]"))
     }

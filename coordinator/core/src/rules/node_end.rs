@@ -157,11 +157,13 @@ impl RunTurn<'_> {
     /// The items of a large map often have no details but the name of their environment, so equal
     /// ones share their memory.
     fn share_details(&self, details: TrialDetails) -> Arc<TrialDetails> {
-        let last = self.run.trials.len().checked_sub(1);
-        let last = last.and_then(|row| self.run.trials.get(row as u32).details.as_ref());
-        last.filter(|last| ***last == details)
-            .cloned()
-            .unwrap_or_else(|| Arc::new(details))
+        if let Some(row) = self.run.trials.len().checked_sub(1)
+            && let Some(last) = &self.run.trials.get(row as u32).details
+            && **last == details
+        {
+            return last.clone();
+        }
+        Arc::new(details)
     }
 
     pub(super) fn add_trial(&mut self, row: u32, mut trial: TrialRow) {

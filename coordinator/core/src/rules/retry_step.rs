@@ -223,8 +223,11 @@ impl RunRow {
         let mut downstream = BTreeSet::from([row]);
         let mut stack = vec![frame.node(row)];
         while let Some(no) = stack.pop() {
-            let targets = section.edges(no).targets.iter().copied();
-            stack.extend(targets.filter(|target| downstream.insert(frame.row(*target))));
+            for &target in section.edges(no).targets {
+                if downstream.insert(frame.row(target)) {
+                    stack.push(target);
+                }
+            }
         }
         downstream
     }
@@ -238,10 +241,10 @@ impl RunRow {
         };
 
         let section = self.graph.graph.section(self.body(group, item));
-        for no in section
-            .nodes()
-            .filter(|no| !section.kind(*no).is_terminal())
-        {
+        for no in section.nodes() {
+            if section.kind(no).is_terminal() {
+                continue;
+            }
             let node = self.ended_nodes.get(range.block + no.0);
             counts.add(node.status, 1);
             if matches!(section.kind(no), NodeKind::Composite(_)) && node.group != NONE {

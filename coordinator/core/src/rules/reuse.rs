@@ -126,12 +126,15 @@ impl RunTurn<'_> {
     /// Ends the node according to its record. Everything downstream is recomputed, so joins, views
     /// and map results need not be imported.
     pub(super) fn reuse(&mut self, row: u32, record: &NodeRecord) {
-        let outputs = record.outputs.iter().map(|(name, value)| OutputValue {
-            key: name.clone(),
-            value: value.clone(),
-            source: record.source_of(name),
-        });
-        let outputs: Vec<OutputValue> = outputs.collect();
+        let outputs: Vec<OutputValue> = record
+            .outputs
+            .iter()
+            .map(|(name, value)| OutputValue {
+                key: name.clone(),
+                value: value.clone(),
+                source: record.source_of(name),
+            })
+            .collect();
         self.charge(footprint::of_outputs(&outputs));
         if record.status == NodeStatus::Succeeded {
             let output_view = self.output_view(row, &outputs);

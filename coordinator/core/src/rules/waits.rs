@@ -60,7 +60,7 @@ impl RunTurn<'_> {
         let wait = graph.graph.wait(number);
         let context = &self.run.context.fields;
 
-        // These runs neither follow the clock nor have effects on other pipelines.
+        // Mocked runs and reproductions must neither wait for the clock nor start other pipelines.
         if !wait.is_approval() && (context.is_mocked() || context.reproduction.is_some()) {
             let kind = if context.is_mocked() {
                 "a mocked run"

@@ -23,7 +23,7 @@ pub(crate) struct SharedGraph {
     pub digest: Digest,
     /// What generated sections have added; 0 for a graph as it was submitted.
     pub generated_bytes: u64,
-    /// That of the [`DecodedGraph`]. Only meaningful for a graph as it was submitted.
+    /// The footprint of the [`DecodedGraph`]. Only meaningful for a graph as it was submitted.
     pub footprint: u64,
     pub tasks: Vec<Arc<Task>>,
     /// Declared types of parameters.
@@ -193,8 +193,9 @@ impl SharedGraph {
         self.calls = OnceLock::new();
         self.derive_new_sections();
 
-        // No encoded graph starts with a zero byte.
-        let position = [node.0.0.to_le_bytes(), node.1.0.to_le_bytes()].concat();
+        let (section_no, node_no) = node;
+        let position = [section_no.0.to_le_bytes(), node_no.0.to_le_bytes()].concat();
+        // No encoded graph starts with a zero byte, so no submitted graph can have this digest.
         let parts: [&[u8]; 5] = [&[0], &self.digest.0, &position, &source.0, &digest.0];
         self.digest = Digest::of(&parts.concat());
         Ok(())
@@ -205,10 +206,8 @@ impl SharedGraph {
         footprint::add_frame_costs(&self.graph, &mut self.frame_costs);
         let graph = &*self.graph;
         let first = self.step_counts.len();
-        for (number, section) in (first as u32..)
-            .map(SectionNo)
-            .zip(&graph.sections[first..])
-        {
+        let numbers = (first as u32..).map(SectionNo);
+        for (number, section) in numbers.zip(&graph.sections[first..]) {
             self.step_counts.push(section.step_count() as u64);
             let names = returned_names(graph, number);
             if !names.is_empty() {
@@ -224,16 +223,18 @@ impl SharedGraph {
         let known = graph
             .conditions
             .partition_point(|condition| (condition.section.0 as usize) < first);
-        for condition in graph.conditions[known..]
-            .iter()
-            .filter(|condition| condition.finalizer.is_some())
-        {
+        for condition in &graph.conditions[known..] {
+            if condition.finalizer.is_none() {
+                continue;
+            }
             let regular_steps = self.step_counts[condition.section.0 as usize] as u32;
-            let section = self.finalizers.entry(condition.section);
-            let section = section.or_insert(SectionFinalizers {
-                regular_steps,
-                nodes: Vec::new(),
-            });
+            let section = self
+                .finalizers
+                .entry(condition.section)
+                .or_insert(SectionFinalizers {
+                    regular_steps,
+                    nodes: Vec::new(),
+                });
             section.regular_steps -= 1;
             if condition.ends_section {
                 section.nodes.push(condition.node);

@@ -188,8 +188,7 @@ impl State {
         let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
         let lease_deadlines = workers
             .filter_map(|worker| self.lost_at(worker))
-            .filter(|at| *at > self.time);
-        let lease_deadlines = lease_deadlines
+            .filter(|at| *at > self.time)
             .chain(self.scheduler.pools.next_release())
             .chain(self.lost_processes.unknown_until);
         let timers = self
@@ -271,7 +270,8 @@ impl RunTable {
         let number = run.number;
         let namespace = run.namespace.clone();
         let id = run.id.clone();
-        let graph = (run.graph.digest, Arc::downgrade(&run.graph));
+        let digest = run.graph.digest;
+        let graph = Arc::downgrade(&run.graph);
         self.usage[&namespace].add(&run);
         let slot = match self.free.pop() {
             Some(slot) => {
@@ -283,7 +283,7 @@ impl RunTable {
 
         self.by_number.insert(number, slot);
         self.by_id[&namespace].insert(id, RunLocation::Live(slot));
-        self.graphs.insert(graph.0, graph.1);
+        self.graphs.insert(digest, graph);
         slot
     }
 

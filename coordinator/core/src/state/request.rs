@@ -74,9 +74,10 @@ impl Requests {
     #[cfg(any(test, debug_assertions))]
     pub fn is_consistent(&self) -> bool {
         let RequestLog { rows, index_by_id } = &self.log;
-        let is_indexed =
-            |(index, row): (u64, &CompletedRequest)| index_by_id.get(&row.request) == Some(&index);
-        rows.len() == index_by_id.len() as u64 && rows.iter().all(is_indexed)
+        rows.len() == index_by_id.len() as u64
+            && rows
+                .iter()
+                .all(|(index, row)| index_by_id.get(&row.request) == Some(&index))
     }
 }
 

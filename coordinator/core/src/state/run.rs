@@ -412,8 +412,8 @@ impl RunRow {
     /// The run's place among those that wait for a worker: fewest leases first, backfills last.
     pub fn serving_key(&self) -> u32 {
         let deployment = self.context.fields.deployment.as_ref();
-        self.leases
-            | u32::from(deployment.is_some_and(|deployment| deployment.backfill.is_some())) << 31
+        let is_backfill = deployment.is_some_and(|deployment| deployment.backfill.is_some());
+        self.leases | (u32::from(is_backfill) << 31)
     }
 
     pub fn is_live(&self) -> bool {

@@ -48,8 +48,11 @@ fn index(quotas: &mut RunQuotas, namespace: &Namespace, run: RunNo, status: RunQ
     let QuotaRuns { counted, queued } = quotas.entry(namespace.clone()).or_default();
     counted.remove(&run);
     queued.remove(&run);
-    counted.extend((status == RunQuotaStatus::Counted).then_some(run));
-    queued.extend((status == RunQuotaStatus::Queued).then_some(run));
+    if status == RunQuotaStatus::Counted {
+        counted.insert(run);
+    } else if status == RunQuotaStatus::Queued {
+        queued.insert(run);
+    }
     if counted.is_empty() && queued.is_empty() {
         quotas.remove(namespace);
     }

@@ -44,6 +44,15 @@ pub(crate) enum StagingPhase {
     },
 }
 
+/// The bytes at `offset` of a payload. `digest` and `total` describe the whole payload.
+pub(crate) struct StagedChunk {
+    pub digest: Digest,
+    pub part: StagedPart,
+    pub offset: u64,
+    pub total: u64,
+    pub bytes: Vec<u8>,
+}
+
 /// Why a chunk was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChunkError {
@@ -69,12 +78,17 @@ impl Staging {
     pub fn add(
         &mut self,
         now: LogTime,
-        (digest, part): (Digest, StagedPart),
-        (offset, total): (u64, u64),
-        mut bytes: Vec<u8>,
+        chunk: StagedChunk,
         level: u32,
         mut room: u64,
     ) -> Result<(), ChunkError> {
+        let StagedChunk {
+            digest,
+            part,
+            offset,
+            total,
+            mut bytes,
+        } = chunk;
         if !self.payloads.contains_key(&digest) {
             if offset > 0 {
                 return Err(ChunkError::Gap);
@@ -178,7 +192,7 @@ impl Staging {
         }
     }
 
-    /// Drops payloads that nobody used or continued for `ttl`.
+    /// Drops payloads that have been neither used nor extended for `ttl`.
     pub fn expire(&mut self, now: LogTime, ttl: Span) {
         self.payloads.retain(|_, blob| blob.touched_at + ttl > now);
     }
@@ -201,18 +215,14 @@ fn encoded_footprint(total: u64) -> u64 {
 
 impl StagedPayload {
     pub fn new(part: StagedPart, total: u64, touched: LogTime) -> Self {
-        let have = 0;
-        let chunks = Vec::new();
-        let phase = StagingPhase::Receiving;
-        let assembler = None;
         StagedPayload {
             part,
             total,
-            received: have,
-            chunks,
+            received: 0,
+            chunks: Vec::new(),
             touched_at: touched,
-            phase,
-            assembler,
+            phase: StagingPhase::Receiving,
+            assembler: None,
         }
     }
 
@@ -243,9 +253,8 @@ impl StagedPayload {
         let result = match (self.part, &self.phase) {
             (StagedPart::Graph, StagingPhase::Receiving) => self.with_assembler(|assembler| {
                 assembler.limit_footprint(assembler.footprint() + room);
-                assembler
-                    .push(&bytes)
-                    .and_then(|()| assembler.check_runnable(level))
+                assembler.push(&bytes)?;
+                assembler.check_runnable(level)
             }),
             _ => Ok(()),
         };

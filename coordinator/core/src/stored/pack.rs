@@ -143,7 +143,8 @@ impl<'a> Writer<'a> {
     /// Writes the last chunk and returns the hash of all chunk hashes.
     pub fn finish(mut self) -> io::Result<Digest> {
         self.flush(true);
-        self.result.map(|()| Digest::of(&self.digests))
+        self.result?;
+        Ok(Digest::of(&self.digests))
     }
 }
 

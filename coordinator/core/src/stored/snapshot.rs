@@ -80,8 +80,8 @@ impl State {
             let leases = self
                 .leases
                 .iter()
-                .filter(|(_, lease)| lease.slot == slot && lease.is_live);
-            let leases = leases.take(row.leases as usize);
+                .filter(|(_, lease)| lease.slot == slot && lease.is_live)
+                .take(row.leases as usize);
             let slot = copy.runs.add(row.clone());
             for (fence, lease) in leases {
                 copy.leases.insert(

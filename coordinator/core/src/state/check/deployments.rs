@@ -34,11 +34,10 @@ impl State {
             }
         }
 
-        for (_, run) in self
-            .runs
-            .live()
-            .filter(|(_, run)| run.awaits_admission && run.namespace == *namespace)
-        {
+        for (_, run) in self.runs.live() {
+            if !run.awaits_admission || run.namespace != *namespace {
+                continue;
+            }
             let deployment = run.context.fields.deployment.as_ref();
             let pipeline = deployment.and_then(|deployment| all.get(&deployment.pipeline));
             let is_queued =

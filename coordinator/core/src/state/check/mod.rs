@@ -204,10 +204,10 @@ impl State {
             self.leases.recorded.len() as u64 <= RECORDED_OUTCOMES_MAX,
             "too many outcomes"
         );
-        for (row, recorded) in (0..)
-            .zip(self.leases.recorded.iter())
-            .filter(|(_, recorded)| recorded.fence != 0)
-        {
+        for (row, recorded) in (0..).zip(self.leases.recorded.iter()) {
+            if recorded.fence == 0 {
+                continue;
+            }
             let fence = Fence(recorded.fence);
             holds!(
                 fence.0 <= self.leases.last_fence,

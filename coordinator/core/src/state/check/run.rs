@@ -66,10 +66,10 @@ impl RunRow {
         mut total: NodeCounts,
     ) -> Result<(), String> {
         let ended = self.closed_frame_counts();
-        for (number, group) in (0..)
-            .zip(self.groups.iter())
-            .filter(|(_, group)| is_live(group.phase))
-        {
+        for (number, group) in (0..).zip(self.groups.iter()) {
+            if !is_live(group.phase) {
+                continue;
+            }
             let mut expected = nested_counts[number as usize];
             expected += ended[number as usize];
             holds!(
@@ -244,10 +244,10 @@ impl RunRow {
             let mut sum = NodeCounts::default();
             for range in group.ranges.iter().filter(|range| range.count > 0) {
                 let section = self.graph.graph.section(self.body(group, range.first));
-                for no in section
-                    .nodes()
-                    .filter(|no| !section.kind(*no).is_terminal())
-                {
+                for no in section.nodes() {
+                    if section.kind(no).is_terminal() {
+                        continue;
+                    }
                     let node = self.ended_nodes.get(range.block + no.0);
                     let count = u64::from(range.count);
                     match node.status {
