@@ -21,7 +21,8 @@ pub fn archive(
     mut run_log: RunLog,
     lost_output: Option<String>,
 ) -> Result<CompletedRun, Error> {
-    // Without its logs and its catalog, the record would refer to nothing.
+    // Fail if the live directory was deleted: the archive would refer to logs and blobs that are
+    // gone.
     fs::metadata(live.dir()).map_err(|error| Error::storage("read", live.dir(), &error))?;
     recorded_code::apply(live.dir(), &mut run_log.record.context)?;
     let lost = Arc::new(AtomicU64::new(0));
@@ -51,17 +52,20 @@ pub fn archive(
             "the run stopped before the logs of {count} attempts were written to disk"
         )),
     });
-    let warnings = [
-        delivered.err().map(undelivered_warning),
-        lost_output.map(|reason| format!("some step logs were lost: {reason}")),
-    ];
+    let mut warnings = Vec::new();
+    if let Err(error) = delivered {
+        warnings.push(undelivered_warning(error));
+    }
+    if let Some(reason) = lost_output {
+        warnings.push(format!("some step logs were lost: {reason}"));
+    }
     let ran_in_place = context.code_snapshot.is_none();
     Ok(CompletedRun {
         summary,
         has_output,
         ran_in_place,
         may_use_cache,
-        warnings: warnings.into_iter().flatten().collect(),
+        warnings,
     })
 }
 
@@ -71,7 +75,7 @@ fn keep_origin(project: &Project, live: &LiveRun) -> Result<(), Error> {
     }
     let directory = project.history().run_directory(live.run())?;
     Stamp::Own.put_on(&directory)?;
-    // The other stamp is about to be removed with the live directory.
+    // Make the new stamp durable before the live directory and its stamp are removed.
     files::sync(&directory)
 }
 

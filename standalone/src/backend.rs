@@ -155,11 +155,12 @@ impl StandaloneBackend {
     fn summary_from_files(&self, run: &RunId) -> RunSummary {
         let project = &self.project;
         let owner = live_directory::owner(project, run).ok().flatten();
-        let started = owner.and_then(|owner| owner.started.parse::<jiff::Timestamp>().ok());
-        let started = started.or_else(|| {
-            let directory = std::fs::metadata(project.live_dir(run)).ok()?;
-            directory.modified().ok()?.try_into().ok()
-        });
+        let started = owner
+            .and_then(|owner| owner.started.parse::<jiff::Timestamp>().ok())
+            .or_else(|| {
+                let directory = std::fs::metadata(project.live_dir(run)).ok()?;
+                directory.modified().ok()?.try_into().ok()
+            });
         RunSummary {
             run_id: run.clone(),
             tag: String::new(),
@@ -269,19 +270,17 @@ impl RunBackend for StandaloneBackend {
 
     fn annotate_list(&self, runs: &mut [RunSummary], unreadable: &[UnreadableArchive]) {
         let live = self.unreadable_live_runs().unwrap_or_default();
-        for message in unreadable
-            .iter()
-            .map(|archive| &archive.message)
-            .chain(&live)
-        {
+        for archive in unreadable {
+            self.notices.warn(&archive.message);
+        }
+        for message in &live {
             self.notices.warn(message);
         }
 
-        for run in runs
-            .iter_mut()
-            .filter(|run| run.status != RunStatus::Succeeded)
-        {
-            if let Ok(Some(cluster)) = sent_marker::cluster_of(&self.project, &run.run_id) {
+        for run in runs {
+            if run.status != RunStatus::Succeeded
+                && let Ok(Some(cluster)) = sent_marker::cluster_of(&self.project, &run.run_id)
+            {
                 run.reason = format!("sent to {cluster}");
             }
         }

@@ -224,7 +224,8 @@ fn append_inputs(
         project, target, ..
     } = *export;
 
-    // Traces have paths without links. One that no longer exists may have come with an import.
+    // Traces have canonical paths. A path that does not exist is still accepted, because its
+    // content may have come with an import.
     let resolve = |path: &PathBuf| {
         path.canonicalize()
             .unwrap_or_else(|_| project.root().join(path))
@@ -480,8 +481,8 @@ fn install(
     // In the state directory, so that the archives can be renamed into place.
     let staging = tempfile::Builder::new()
         .prefix(".imported-")
-        .tempdir_in(project.live());
-    let staging = staging.map_err(|error| Error::storage("write", &project.live(), &error))?;
+        .tempdir_in(project.live())
+        .map_err(|error| Error::storage("write", &project.live(), &error))?;
     unpack(file, staging.path(), catalog)?;
     let runs = staging.path().join(RUNS);
     if !runs.is_dir() {
@@ -491,11 +492,13 @@ fn install(
         ));
     }
 
-    let install = |name: &String| {
-        let run = check_run_id(name)?;
-        install_run(project, &run, &runs.join(name)).map(|()| run)
-    };
-    file_names(&runs)?.iter().map(install).collect()
+    let mut installed = Vec::new();
+    for name in file_names(&runs)? {
+        let run = check_run_id(&name)?;
+        install_run(project, &run, &runs.join(name))?;
+        installed.push(run);
+    }
+    Ok(installed)
 }
 
 /// Unpacks the archives into `staging`, and the blobs into the catalog.
@@ -529,9 +532,8 @@ fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<()
         }
 
         if let Ok(name) = path.strip_prefix(BLOBS) {
-            if let Some((writer, blob)) = writer
-                .as_mut()
-                .zip(name.to_str().and_then(Digest::from_hex))
+            if let Some(writer) = &mut writer
+                && let Some(blob) = name.to_str().and_then(Digest::from_hex)
             {
                 add_blob(writer, blob, &mut entry, file)?;
             }

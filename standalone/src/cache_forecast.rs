@@ -116,7 +116,8 @@ fn decide(backend: &StandaloneBackend, state: &State, run: RunNo, node: u32) -> 
         return None;
     }
 
-    // The real run may not fail: a dry run has not stored the files of its parameters.
+    // An error counts as unknown. The real run may not have it, because a dry run has not stored
+    // the files of its parameters.
     match evaluate(&request, &backend.evaluator(), backend).ok()?? {
         Command::Decided {
             decision: NodeDecision::Error(_),
@@ -170,16 +171,16 @@ pub(crate) fn changed_variables(
     }
 
     // If the key cannot be computed, nothing in it is known to be unchanged.
-    let all = |_| {
-        key.parts
+    let mut changed: Vec<KeyPart> = match cache.changed_variables(&start, key) {
+        Ok(changed) => changed,
+        Err(_) => key
+            .parts
             .keys()
             .filter(|part| part.is_salted())
             .take(1)
             .cloned()
-            .collect()
+            .collect(),
     };
-
-    let mut changed: Vec<KeyPart> = cache.changed_variables(&start, key).unwrap_or_else(all);
     if secrets == SecretLookups::Forbidden {
         changed.retain(|part| !matches!(part, KeyPart::Secret(_)));
     }

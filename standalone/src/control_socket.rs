@@ -61,8 +61,12 @@ impl Drop for OwnerSocket {
     fn drop(&mut self) {
         // The socket or its thread may be gone already.
         let _ = std::fs::remove_file(&self.path);
-        let _ = self.stop.take().map(|stop| stop.send(()));
-        let _ = self.thread.take().map(JoinHandle::join);
+        if let Some(stop) = self.stop.take() {
+            let _ = stop.send(());
+        }
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
         // The thread may have bound it again meanwhile.
         let _ = std::fs::remove_file(&self.path);
     }

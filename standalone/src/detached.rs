@@ -65,25 +65,6 @@ impl From<RunLaunch> for Request {
 /// Starts the child, and returns when the run is durable.
 pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, Error> {
     nested_runs::check_detachable()?;
-    let exchange = || -> io::Result<Response> {
-        let mut child = Command::new(std::env::current_exe()?)
-            .arg(SUBCOMMAND)
-            .current_dir(project.root())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()?;
-        let mut response = Vec::new();
-        if let (Some(mut stdin), Some(mut stdout)) = (child.stdin.take(), child.stdout.take()) {
-            stdin.write_all(&request.encode_to_vec())?;
-            drop(stdin);
-            stdout.read_to_end(&mut response)?;
-        }
-
-        // A long-lived parent, such as the web UI, must not accumulate zombies.
-        let _ = dagmar_daemon::spawn_thread("reaper", move || drop(child.wait()));
-        Ok(Response::decode(&*response)?)
-    };
-
     let to_error = |cause: &dyn std::fmt::Display| {
         Error::new(
             Code::Internal,
@@ -92,7 +73,7 @@ pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, E
         .with_help("rerun without --detach to see the error")
     };
 
-    match exchange().map_err(|error| to_error(&error))? {
+    match request_from_child(project, &request).map_err(|error| to_error(&error))? {
         Response {
             error: Some(error), ..
         } => Err(error.into()),
@@ -101,6 +82,26 @@ pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, E
         }
         Response { run_id, .. } => Ok(StartedRun::detached(RunId::new(&run_id))),
     }
+}
+
+/// Spawns the child, sends it the request, and waits for its response.
+fn request_from_child(project: &Project, request: &Request) -> io::Result<Response> {
+    let mut child = Command::new(std::env::current_exe()?)
+        .arg(SUBCOMMAND)
+        .current_dir(project.root())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut response = Vec::new();
+    if let (Some(mut stdin), Some(mut stdout)) = (child.stdin.take(), child.stdout.take()) {
+        stdin.write_all(&request.encode_to_vec())?;
+        drop(stdin);
+        stdout.read_to_end(&mut response)?;
+    }
+
+    // A long-lived parent, such as the web UI, must not accumulate zombies.
+    let _ = dagmar_daemon::spawn_thread("reaper", move || drop(child.wait()));
+    Ok(Response::decode(&*response)?)
 }
 
 /// The child's side: starts the requested run, responds, and leaves the parent's terminal.

@@ -75,20 +75,22 @@ pub struct StartedCluster {
 
 /// The directory of a cluster.
 #[derive(Clone, Debug)]
-pub struct DevCluster(PathBuf);
+pub struct DevCluster {
+    directory: PathBuf,
+}
 
 impl DevCluster {
     pub fn open(directory: &Path) -> Result<DevCluster, Error> {
         fs::create_dir_all(directory).map_err(|e| Error::storage("create", directory, &e))?;
         ignore_if_empty(directory).map_err(|e| Error::storage("write to", directory, &e))?;
-        let absolute = directory.canonicalize();
-        Ok(DevCluster(absolute.map_err(|error| {
-            Error::storage("find", directory, &error)
-        })?))
+        let directory = directory
+            .canonicalize()
+            .map_err(|error| Error::storage("find", directory, &error))?;
+        Ok(DevCluster { directory })
     }
 
     pub fn path(&self) -> &Path {
-        &self.0
+        &self.directory
     }
 
     /// The manifest of the last start.
@@ -96,7 +98,7 @@ impl DevCluster {
         self.read_manifest()?.ok_or_else(|| {
             Error::new(
                 Code::NotFound,
-                format!("no cluster found in {}", self.0.display()),
+                format!("no cluster found in {}", self.directory.display()),
             )
             .with_help("dagmar dev --detach")
         })
@@ -107,7 +109,10 @@ impl DevCluster {
         let _lock = self.lock()?;
         let previous = self.read_manifest()?.unwrap_or_default();
         if previous.processes().any(|process| self.is_running(process)) {
-            let message = format!("a cluster is already running in {}", self.0.display());
+            let message = format!(
+                "a cluster is already running in {}",
+                self.directory.display()
+            );
             return Err(Error::new(Code::StillRunning, message).with_help("dagmar dev stop"));
         }
 
@@ -124,10 +129,11 @@ impl DevCluster {
             .and_then(|addresses| started.spawn_all(&addresses, workers))
             .and_then(|()| run_readiness_probe(&started.manifest))
             .and_then(|()| self.record_leader(&mut started.manifest));
-        if ready.is_err() {
+        if let Err(error) = ready {
             self.stop_all(&started.manifest)?;
+            return Err(error);
         }
-        ready.map(|()| started)
+        Ok(started)
     }
 
     /// Stops all processes, and keeps their data.
@@ -142,11 +148,11 @@ impl DevCluster {
         if name == "leader" {
             self.record_leader(&mut manifest)?;
         }
-        let leader = manifest
-            .coordinators
-            .iter()
-            .find(|coordinator| coordinator.leads && name == "leader");
-        let process = leader.map_or_else(|| manifest.process(name), Ok)?;
+        let leader = manifest.coordinators.iter().find(|process| process.leads);
+        let process = match leader {
+            Some(leader) if name == "leader" => leader,
+            _ => manifest.process(name)?,
+        };
         self.signal(process, signal);
 
         // Otherwise a restart would find a process that is about to exit.
@@ -186,13 +192,15 @@ impl DevCluster {
 
     /// Locks the cluster against concurrent starts and stops until the file is dropped.
     fn lock(&self) -> Result<File, Error> {
-        let locked = File::open(&self.0).and_then(|directory| directory.lock().map(|()| directory));
-        locked.map_err(|error| Error::storage("lock", &self.0, &error))
+        let to_error = |error| Error::storage("lock", &self.directory, &error);
+        let directory = File::open(&self.directory).map_err(to_error)?;
+        directory.lock().map_err(to_error)?;
+        Ok(directory)
     }
 
     /// Reads `cluster.json`; None if no cluster was started here.
     fn read_manifest(&self) -> Result<Option<DevManifest>, Error> {
-        let path = self.0.join(MANIFEST);
+        let path = self.directory.join(MANIFEST);
         let Some(bytes) = files::read_if_exists(&path)? else {
             return Ok(None);
         };
@@ -205,25 +213,25 @@ impl DevCluster {
 
     fn write_manifest(&self, manifest: &DevManifest) -> Result<(), Error> {
         let text = serde_json::to_string_pretty(manifest).unwrap_or_default() + "\n";
-        files::replace(&self.0.join(MANIFEST), text.as_bytes())
+        files::replace(&self.directory.join(MANIFEST), text.as_bytes())
     }
 
     fn token_file(&self) -> PathBuf {
-        self.0.join("coordinator-1").join(TOKEN)
+        self.directory.join("coordinator-1").join(TOKEN)
     }
 
     /// Sets up what all coordinators share: the certificate authority, the token and a store.
     fn create_shared_state(&self, coordinators: &[String]) -> Result<(), Error> {
-        files::create_private_dir(&self.0.join(STORE))?;
+        files::create_private_dir(&self.directory.join(STORE))?;
         let Some((first, others)) = coordinators.split_first() else {
             return Ok(());
         };
-        let first = self.0.join(first);
+        let first = self.directory.join(first);
         files::create_private_dir(&first)?;
         CertificateAuthority::open(&first)?;
         local_token::token(&first)?;
         for other in others {
-            let other = self.0.join(other);
+            let other = self.directory.join(other);
             files::create_private_dir(&other)?;
             for name in authority::FILES.into_iter().chain([TOKEN]) {
                 let from = first.join(name);
@@ -243,7 +251,7 @@ impl DevCluster {
         address: &str,
         members: &str,
     ) -> Result<(DevProcess, Child), Error> {
-        let address_file = self.0.join(name).join(ADDRESS);
+        let address_file = self.directory.join(name).join(ADDRESS);
         // Remove the stale address of an earlier process.
         let _ = fs::remove_file(&address_file);
         let listen = if address.is_empty() {
@@ -252,22 +260,18 @@ impl DevCluster {
             address
         };
 
-        let store = format!("file://{}", self.0.join(STORE).display());
-        let common = [
+        let store = format!("file://{}", self.directory.join(STORE).display());
+        let mut arguments = vec![
             "coordinator",
             "--listen",
             listen,
             "--allow-any-url",
             "--allow-any-input",
         ];
-        let replicated = ["--members", members, "--store", &store];
-        let replicated = if members.contains(',') {
-            &replicated[..]
-        } else {
-            &[]
-        };
-
-        let mut child = self.spawn(name, &[&common, replicated].concat())?;
+        if members.contains(',') {
+            arguments.extend(["--members", members, "--store", &store]);
+        }
+        let mut child = self.spawn(name, &arguments)?;
         let start = Instant::now();
         loop {
             let text = fs::read_to_string(&address_file).unwrap_or_default();
@@ -319,17 +323,17 @@ impl DevCluster {
 
     /// Starts a daemon in a process group of its own, so that a Ctrl-C here does not reach it.
     fn spawn(&self, name: &str, arguments: &[&str]) -> Result<Child, Error> {
-        let log = self.0.join(format!("{name}.log"));
+        let log = self.directory.join(format!("{name}.log"));
         let open = || File::options().create(true).append(true).open(&log);
-        let (out, err) = open()
-            .and_then(|out| Ok((out, open()?)))
-            .map_err(|error| Error::storage("write", &log, &error))?;
+        let to_error = |error| Error::storage("write", &log, &error);
+        let out = open().map_err(to_error)?;
+        let err = open().map_err(to_error)?;
         let program = std::env::current_exe();
         let started = program.and_then(|program| {
             Command::new(program)
                 .args(arguments)
                 .arg("--data")
-                .arg(self.0.join(name))
+                .arg(self.directory.join(name))
                 .env(TOKEN_FILE_VARIABLE, self.token_file())
                 .env_remove(TOKEN_VARIABLE)
                 .stdin(Stdio::null())
@@ -344,7 +348,7 @@ impl DevCluster {
     /// Whether a process is alive, judged by this cluster's directory in its command line.
     fn is_running(&self, process: &DevProcess) -> bool {
         let line = fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
-        let data = self.0.join(&process.name);
+        let data = self.directory.join(&process.name);
         line.split(|byte| *byte == 0)
             .any(|word| word == data.as_os_str().as_encoded_bytes())
     }
@@ -373,26 +377,28 @@ impl DevCluster {
 
     /// Stops all processes, including the tasks of killed workers.
     fn stop_all(&self, manifest: &DevManifest) -> Result<(), Error> {
-        // A worker's tasks would keep running after SIGTERM.
-        for (processes, signal) in [
-            (&manifest.workers, Signal::INT),
-            (&manifest.coordinators, Signal::TERM),
-        ] {
-            for process in processes.iter() {
-                self.signal(process, signal);
-            }
-            if let Some(DevProcess { name, .. }) = self.wait_for_exit(processes) {
-                return Err(Error::new(Code::Busy, format!("{name} did not stop"))
-                    .with_help(format!("dagmar dev kill {name}")));
+        // Workers get SIGINT, because their tasks would keep running after SIGTERM.
+        self.stop_processes(&manifest.workers, Signal::INT)?;
+        self.stop_processes(&manifest.coordinators, Signal::TERM)?;
+
+        for worker in &manifest.workers {
+            let data = self.directory.join(&worker.name);
+            if data.exists() {
+                stop_tasks(&data)?;
             }
         }
+        Ok(())
+    }
 
-        let data = manifest
-            .workers
-            .iter()
-            .map(|worker| self.0.join(&worker.name));
-        data.filter(|data| data.exists())
-            .try_for_each(|data| stop_tasks(&data))
+    fn stop_processes(&self, processes: &[DevProcess], signal: Signal) -> Result<(), Error> {
+        for process in processes.iter() {
+            self.signal(process, signal);
+        }
+        if let Some(DevProcess { name, .. }) = self.wait_for_exit(processes) {
+            return Err(Error::new(Code::Busy, format!("{name} did not stop"))
+                .with_help(format!("dagmar dev kill {name}")));
+        }
+        Ok(())
     }
 
     /// Records the leader in `cluster.json`, waiting for an election if there is none.
@@ -425,7 +431,7 @@ impl DevCluster {
     }
 
     fn start_failure(&self, name: &str) -> Error {
-        let log = self.0.join(format!("{name}.log"));
+        let log = self.directory.join(format!("{name}.log"));
         let text = fs::read_to_string(&log).unwrap_or_default();
         let last = text.lines().last().unwrap_or("the log is empty").to_owned();
         Error::new(Code::Unreachable, format!("{name} did not start"))

@@ -253,7 +253,9 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
             .download_referenced(&|references| blobs::follow_run(references, archive.run_log()?))?;
         Stamp::Own.remove_from(&history.run_directory(&run)?)?;
         history.add_to_index(&archive::copy_into(&history, &archive)?)?;
-        new.extend(newest.is_none().then_some(run));
+        if newest.is_none() {
+            new.push(run);
+        }
     }
     Ok(new)
 }
@@ -304,7 +306,7 @@ fn with_local_locations(entries: RunLogEntries, mut output: OutputCopier) -> Run
             for attempt in &mut node.attempts {
                 attempt.log = match attempt.log {
                     Some(_) => output.copy_remote(&node.path, attempt.number),
-                    None => output.copy_local(&(node.path.clone(), attempt.started_at)),
+                    None => output.copy_local(node.path.clone(), attempt.started_at),
                 };
             }
         }
@@ -360,14 +362,16 @@ impl OutputCopier {
     }
 
     /// Copies the output of an attempt that ran in this directory, and returns its location.
-    fn copy_local(&mut self, attempt: &(Arc<str>, WallTime)) -> Option<LogRange> {
-        let location = *self.local.locations.get(attempt)?;
+    fn copy_local(&mut self, path: Arc<str>, started_at: WallTime) -> Option<LogRange> {
+        let location = *self.local.locations.get(&(path, started_at))?;
         let fence = self.start_attempt();
         let read = logs::read(&self.local.directory, &location, &mut |text| {
             self.segments.append(fence, text);
             true
         });
-        self.lost.fetch_add(read.is_err().into(), Ordering::Relaxed);
+        if read.is_err() {
+            self.lost.fetch_add(1, Ordering::Relaxed);
+        }
         let location = self
             .segments
             .finish(fence, location.dropped_bytes, false)

@@ -61,7 +61,7 @@ pub struct EmbeddedConfig {
     /// The run's live directory.
     pub directory: PathBuf,
     pub project: PathBuf,
-    /// Present if `project` is a fresh directory that stands for this one.
+    /// The user's working tree, if `project` is a fresh directory that replaces it.
     pub working_tree: Option<PathBuf>,
     pub share: Option<ProcessShare>,
     /// From which Python steps import project modules. None: from the files on disk.
@@ -205,8 +205,8 @@ impl EmbeddedCluster {
             run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default())
                 .with_alerts(alert_mode),
         };
-        let coordinator = Coordinator::start(config, (handle, inputs), transport);
-        let coordinator = coordinator.map_err(|error| cannot_start("start a thread", &error))?;
+        let coordinator = Coordinator::start(config, (handle, inputs), transport)
+            .map_err(|error| cannot_start("start a thread", &error))?;
         Ok(EmbeddedCluster {
             coordinator,
             segments,
@@ -244,19 +244,16 @@ impl EmbeddedCluster {
                 .map(|rule| rule.notifier.clone())
                 .collect::<BTreeSet<_>>()
         });
-        let warning = |name: String| {
-            let refusal = Destinations::unrestricted().named_notifier(&name).err()?;
-            Some(format!(
-                "{refusal}; set {} to its URL to send alerts",
-                notifier_variable(&name)
-            ))
-        };
-
-        names
-            .unwrap_or_default()
-            .into_iter()
-            .filter_map(warning)
-            .collect()
+        let mut warnings = Vec::new();
+        for name in names.unwrap_or_default() {
+            if let Err(refusal) = Destinations::unrestricted().named_notifier(&name) {
+                let variable = notifier_variable(&name);
+                warnings.push(format!(
+                    "{refusal}; set {variable} to its URL to send alerts"
+                ));
+            }
+        }
+        warnings
     }
 
     /// Waits briefly for the alerts of the ended run. Returns the reason if one was not delivered.
@@ -573,9 +570,8 @@ impl LogReader for WorkerLogs {
     fn live(&self, location: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error> {
         let live = self
             .segments
-            .read_live(location.fence, from, crate::logs::READ_CHUNK_BYTES);
-        let live =
-            live.map_err(|error| crate::logs::read_error(&self.segments.directory(), &error))?;
+            .read_live(location.fence, from, crate::logs::READ_CHUNK_BYTES)
+            .map_err(|error| crate::logs::read_error(&self.segments.directory(), &error))?;
         Ok(live.map(|live| LiveOutput {
             records: live.texts,
             next: live.next,

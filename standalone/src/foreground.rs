@@ -86,7 +86,8 @@ fn has_own_pipeline(project: &Project, context: &RunContext) -> bool {
 
 /// Claims the name of a new run. A generated name that is taken gets a suffix.
 pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<LiveRun, Error> {
-    for collisions in 0..if is_generated { SUFFIXES_MAX } else { 1 } {
+    let tries = if is_generated { SUFFIXES_MAX } else { 1 };
+    for collisions in 0..tries {
         if let Some(live) = LiveRun::claim(project, &run_names::with_suffix(run, collisions))? {
             return Ok(live);
         }
@@ -181,10 +182,11 @@ impl FirstCommand {
             FirstCommand::Cancel { reason } => runs.cancel(run, new_request_id()?, &reason),
         };
         match result {
+            Ok(()) => Ok(true),
             Err(error) if error.code == Code::NotFound => Ok(false),
             // Only the archive is missing.
             Err(error) if error.code == Code::RunEnded => Ok(true),
-            result => result.map(|()| true),
+            Err(error) => Err(error),
         }
     }
 }
@@ -246,8 +248,7 @@ impl Registration {
     fn open(directory: &StandaloneBackend, live: &LiveRun, runs: LiveRuns) -> Self {
         directory.owned().insert(live.run().clone(), Arc::new(runs));
         // The run itself does not need the socket.
-        let socket = OwnerSocket::open(live, directory.service());
-        let socket = socket
+        let socket = OwnerSocket::open(live, directory.service())
             .inspect_err(|error| directory.notices.warn(error))
             .ok();
         Registration {

@@ -128,12 +128,14 @@ fn copy_credentials(working_tree: &Path, directory: &Path, path: &Path) -> Resul
         };
     }
 
-    // A link to a directory could lead in a circle.
-    let entries = fs::read_dir(&from).into_iter().flatten().flatten();
-    let mut entries = entries.filter(|entry| !(entry.path().is_symlink() && entry.path().is_dir()));
-    entries.try_for_each(|entry| {
-        copy_credentials(working_tree, directory, &path.join(entry.file_name()))
-    })
+    for entry in fs::read_dir(&from).into_iter().flatten().flatten() {
+        // A link to a directory could lead in a circle.
+        if entry.path().is_symlink() && entry.path().is_dir() {
+            continue;
+        }
+        copy_credentials(working_tree, directory, &path.join(entry.file_name()))?;
+    }
+    Ok(())
 }
 
 /// Creates the parents of a path in the canonical `directory`. The path may come from an imported

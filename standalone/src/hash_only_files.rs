@@ -14,7 +14,7 @@ use dagmar_storage::tree::Tree;
 use dagmar_storage::{BlobStore, hash, regular_file};
 use dagmar_submission::code_snapshot::list_paths;
 
-/// Where the operating system keeps its programs and libraries. Nobody misses them in a bundle.
+/// Where the operating system keeps its programs and libraries. They are not reported as omissions.
 const SYSTEM_DIRS: [&str; 7] = ["/bin", "/etc", "/lib", "/lib64", "/nix", "/sbin", "/usr"];
 
 /// Why a file is left out.
@@ -44,7 +44,8 @@ impl Omissions {
 
     /// One line for each reason.
     pub fn lines(&self) -> Vec<String> {
-        let line = |(reason, paths): (&Omission, &BTreeSet<PathBuf>)| {
+        let mut lines = Vec::new();
+        for (reason, paths) in &self.0 {
             let reason = match reason {
                 Omission::Changed => "changed since the run",
                 Omission::Missing => "not found",
@@ -54,9 +55,11 @@ impl Omissions {
                 Omission::Private => "may contain credentials",
                 Omission::Foreign => "not stored, and the run is not your own",
             };
-            Some(format!("{reason}: {}", list_paths(paths)?))
-        };
-        self.0.iter().filter_map(line).collect()
+            if let Some(names) = list_paths(paths) {
+                lines.push(format!("{reason}: {names}"));
+            }
+        }
+        lines
     }
 }
 
@@ -113,21 +116,16 @@ impl<'a> HashOnlyFiles<'a> {
     }
 
     pub fn add_snapshot(&mut self, snapshot: &Tree) {
-        let stored = snapshot
-            .files()
-            .filter(|(_, content)| content.is_available());
-        let modules =
-            stored.filter(|(path, _)| path.extension().is_some_and(|extension| extension == "py"));
-        self.stored_modules
-            .extend(modules.map(|(path, _)| path.to_owned()));
-        for (path, content) in snapshot
-            .files()
-            .filter(|(_, content)| !content.is_available())
-        {
-            let size = content.size;
-            let path = path.to_owned();
-            let hash = content.hash;
-            self.files.insert(HashOnlyFile { size, path, hash });
+        for (path, content) in snapshot.files() {
+            if !content.is_available() {
+                self.files.insert(HashOnlyFile {
+                    size: content.size,
+                    path: path.to_owned(),
+                    hash: content.hash,
+                });
+            } else if path.extension().is_some_and(|extension| extension == "py") {
+                self.stored_modules.insert(path.to_owned());
+            }
         }
     }
 
@@ -136,32 +134,33 @@ impl<'a> HashOnlyFiles<'a> {
         if !self.visited.insert(blob) {
             return Ok(());
         }
-        let added = Trace::load(self.store, blob).and_then(|trace| {
-            self.produced
-                .extend(trace.writes.iter().filter_map(|write| write.state.hash()));
-            for input in trace.inputs.iter() {
-                self.add_input(input);
-            }
-
-            if trace
-                .shared_inputs
-                .is_some_and(|shared| self.visited.insert(shared))
-            {
-                for input in trace.load_shared_inputs(self.store)?.inputs.iter() {
-                    self.add_input(input);
-                }
-            }
-            Ok(())
-        });
-        match added {
+        match self.read_trace(blob) {
             Err(error) if matches!(error.code, Code::NotFound | Code::BadProject) => Ok(()),
             added => added,
         }
     }
 
+    fn read_trace(&mut self, blob: Digest) -> Result<(), Error> {
+        let trace = Trace::load(self.store, blob)?;
+        self.produced
+            .extend(trace.writes.iter().filter_map(|write| write.state.hash()));
+        for input in trace.inputs.iter() {
+            self.add_input(input);
+        }
+
+        if let Some(shared) = trace.shared_inputs
+            && self.visited.insert(shared)
+        {
+            for input in trace.load_shared_inputs(self.store)?.inputs.iter() {
+                self.add_input(input);
+            }
+        }
+        Ok(())
+    }
+
     fn add_input(&mut self, Input { path, observed }: &Input) {
         let path = path.as_path();
-        // Nobody expects a repository in a bundle.
+        // Git's own files are left out, and not reported as omissions.
         if path.iter().any(|name| name == ".git") {
             return;
         }
@@ -249,12 +248,16 @@ impl<'a> HashOnlyFiles<'a> {
         for mut file in std::mem::take(&mut self.files) {
             let HashOnlyFile { path, hash, .. } = &file;
             let is_requested = self.external.iter().any(|above| path.starts_with(above));
+            let is_stored_module =
+                self.modules.contains(hash) && self.stored_modules.contains(path);
             if taken.contains(hash)
                 || is_stored(*hash)
                 || self.produced.contains(hash)
-                || self.modules.contains(hash) && self.stored_modules.contains(path)
-                || !is_requested && self.is_installed(path)
+                || is_stored_module
             {
+                continue;
+            }
+            if !is_requested && self.is_installed(path) {
                 continue;
             }
 
@@ -283,7 +286,7 @@ impl<'a> HashOnlyFiles<'a> {
     fn is_installed(&self, path: &Path) -> bool {
         let is_environment = |dir: &Path| {
             let has = |name: &str| self.root.join(dir).join(name).exists();
-            has("pyvenv.cfg") || has("conda-meta") || has("bin/python3") && has("include")
+            has("pyvenv.cfg") || has("conda-meta") || (has("bin/python3") && has("include"))
         };
         SYSTEM_DIRS.iter().any(|dir| path.starts_with(dir))
             || path.iter().any(|name| name == "site-packages")
@@ -294,7 +297,7 @@ impl<'a> HashOnlyFiles<'a> {
                 .any(is_environment)
     }
 
-    /// The trace of an imported run may claim anything about a file.
+    /// Checks the file itself for credentials, because the trace of an imported run is untrusted.
     fn is_private(&self, path: &Path) -> bool {
         is_private_state(path)
             || is_credential(self.root, path)
@@ -313,8 +316,10 @@ impl<'a> HashOnlyFiles<'a> {
             return Err(Omission::Foreign);
         }
 
-        let original = || regular_file::open(&self.root.join(&wanted.path));
-        let mut file = stored.map_or_else(original, Ok).map_err(to_omission)?;
+        let mut file = match stored {
+            Some(file) => file,
+            None => regular_file::open(&self.root.join(&wanted.path)).map_err(to_omission)?,
+        };
         let size = file.metadata().map_err(to_omission)?.len();
         if !is_verified && size != wanted.size {
             return Err(Omission::Changed);
@@ -325,7 +330,8 @@ impl<'a> HashOnlyFiles<'a> {
         if !is_verified && hash(&file).map_err(to_omission)? != wanted.hash {
             return Err(Omission::Changed);
         }
-        file.rewind().map(|()| (file, size)).map_err(to_omission)
+        file.rewind().map_err(to_omission)?;
+        Ok((file, size))
     }
 }
 

@@ -52,9 +52,8 @@ fn replay(live_dir: &Path, leftovers: Leftovers) -> Result<InterruptedRuns, Erro
         started.collect(),
         was_requested,
         logs,
-    );
-    let runs =
-        runs.map_err(|error| corruption::log_error(live_dir, &live_dir.join(LOG), error.message))?;
+    )
+    .map_err(|error| corruption::log_error(live_dir, &live_dir.join(LOG), error.message))?;
     if !leftovers.has_records
         && !runs.guarded_leases().is_empty()
         && !corruption::are_records_abandoned(live_dir)

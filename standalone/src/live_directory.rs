@@ -92,9 +92,9 @@ impl LiveRun {
             .runs_dir()
             .join(run.as_str())
             .join(generation.to_string());
-        let is_archived = archive.try_exists();
-        let is_archived =
-            is_archived.map_err(|error| Error::storage("access", &archive, &error))?;
+        let is_archived = archive
+            .try_exists()
+            .map_err(|error| Error::storage("access", &archive, &error))?;
         if is_archived || !create_live_dir(&dir)? {
             return Ok(None);
         }
@@ -160,20 +160,20 @@ impl LiveRun {
 
     /// Records the run's CPU limit, for this process and for any that resume the run.
     pub fn record_jobs(&self, jobs: Option<u32>) -> Result<(), Error> {
-        jobs.map_or(Ok(()), |jobs| {
-            files::replace(&self.dir.join(JOBS), jobs.to_string().as_bytes())
-        })
+        let Some(jobs) = jobs else { return Ok(()) };
+        files::replace(&self.dir.join(JOBS), jobs.to_string().as_bytes())
     }
 
     /// Records the terminal that the run's only step is attached to, or the directory through which
     /// it communicates with a shell.
     pub fn record_terminal(&self, terminal: Option<&Path>) -> Result<(), Error> {
-        terminal.map_or(Ok(()), |terminal| {
-            files::replace(
-                &self.dir.join(TERMINAL),
-                terminal.as_os_str().as_encoded_bytes(),
-            )
-        })
+        let Some(terminal) = terminal else {
+            return Ok(());
+        };
+        files::replace(
+            &self.dir.join(TERMINAL),
+            terminal.as_os_str().as_encoded_bytes(),
+        )
     }
 
     /// Removes the live directory, once the archive is durable.
@@ -190,8 +190,8 @@ impl LiveRun {
 
         // Rename first, so that no other process finds a half-removed run. The process id avoids a
         // collision with leftovers of an earlier removal.
-        let target = format!("{ENDED_PREFIX}{}.{}", self.run, std::process::id());
-        let target = self.dir.with_file_name(target);
+        let name = format!("{ENDED_PREFIX}{}.{}", self.run, std::process::id());
+        let target = self.dir.with_file_name(name);
         let renamed = fs::rename(&self.dir, &target);
         renamed.map_err(|error| Error::storage("remove", &self.dir, &error))?;
         try_remove_dir(&target);
@@ -464,7 +464,8 @@ fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
     Ok(Some(live))
 }
 
-/// A run would write into spare inputs, and those from elsewhere may contain links.
+/// Removes spare inputs that were not made in this directory. They may contain links, through which
+/// a run would write.
 fn discard_foreign_spares(project: &Project) -> Result<(), Error> {
     let spares = spare_inputs_dir(&project.catalog());
     if Stamp::Local.is_on(&spares) || !spares.exists() {

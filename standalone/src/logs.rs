@@ -26,7 +26,11 @@ pub fn read(
     consume: &mut dyn FnMut(LogText<&[u8]>) -> bool,
 ) -> Result<(), Error> {
     let mut is_open = true;
-    let visit = &mut |text: LogText<&[u8]>| is_open = is_open && consume(text);
+    let visit = &mut |text: LogText<&[u8]>| {
+        if is_open {
+            is_open = consume(text);
+        }
+    };
     let read = if location.is_truncated() {
         log_segments::search(directory, location.fence, visit)
     } else {
@@ -44,18 +48,6 @@ pub fn with_locations(
     lost: Arc<AtomicU64>,
 ) -> RunLogEntries {
     let mut lengths = BTreeMap::new();
-    let mut missing = move |directory: &Path, location: &LogRange| {
-        let path = log_segments::segment_path(directory, location.segment);
-        let length = lengths
-            .entry(location.segment)
-            .or_insert_with(|| fs::metadata(path).map_or(0, |segment| segment.len()));
-        location
-            .offset
-            .saturating_add(location.length)
-            .saturating_sub(*length)
-            .min(location.length)
-    };
-
     Box::new(entries.map(move |entry| {
         let mut entry = entry?;
         let nodes = match &mut entry {
@@ -74,7 +66,7 @@ pub fn with_locations(
             let Some(location) = &mut attempt.log else {
                 continue;
             };
-            let missing = missing(&directory, location);
+            let missing = missing_bytes(&directory, location, &mut lengths);
             if missing > 0 {
                 lost.fetch_add(1, Ordering::Relaxed);
                 let found = log_segments::locate(&directory, location.fence).unwrap_or(None);
@@ -84,6 +76,19 @@ pub fn with_locations(
         }
         Ok(entry)
     }))
+}
+
+/// How much of a range lies beyond the end of its segment. `lengths` caches the sizes of segments.
+fn missing_bytes(directory: &Path, location: &LogRange, lengths: &mut BTreeMap<u32, u64>) -> u64 {
+    let path = log_segments::segment_path(directory, location.segment);
+    let length = lengths
+        .entry(location.segment)
+        .or_insert_with(|| fs::metadata(path).map_or(0, |segment| segment.len()));
+    location
+        .offset
+        .saturating_add(location.length)
+        .saturating_sub(*length)
+        .min(location.length)
 }
 
 pub fn read_error(directory: &Path, error: &LogSegmentError) -> Error {

@@ -71,16 +71,17 @@ pub(crate) fn warnings(project: &Project, graph: &Graph) -> Vec<String> {
         .iter()
         .filter_map(|task| task.pool.as_deref())
         .collect();
-    let warning = |name: &str| {
+    let mut warnings = Vec::new();
+    for name in names {
         let state = match pool_locks::occupancy(&project.mutexes(), &PoolId::pool(name)).size {
             None => "is not defined in this directory, so it is unlimited",
             Some(0) => "has no slots, so its steps will wait",
-            Some(_) => return None,
+            Some(_) => continue,
         };
-        Some(format!(
+        warnings.push(format!(
             "pool `{name}` {state}: {}",
             pool::set_command(name)
-        ))
-    };
-    names.into_iter().filter_map(warning).collect()
+        ));
+    }
+    warnings
 }

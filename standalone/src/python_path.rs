@@ -10,26 +10,32 @@ pub(crate) const VARIABLE: &str = "PYTHONPATH";
 /// The search path for steps that run in `directory`; None if the inherited one will do.
 pub(crate) fn redirected(working_tree: &Path, directory: &Path) -> Option<OsString> {
     let working_tree = working_tree.canonicalize().ok()?;
-    let counterpart = |path: &Path| {
-        if !path.is_absolute() {
-            return None;
-        }
-        let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let relative = resolved.strip_prefix(&working_tree).ok()?;
-        let copy: PathBuf = directory.join(relative).components().collect();
-        copy.is_dir().then_some(copy)
-    };
 
     let inherited = paths_in(VARIABLE);
     let mut paths: Vec<PathBuf> = inherited
         .iter()
-        .map(|path| counterpart(path).unwrap_or_else(|| path.clone()))
+        .map(|path| counterpart(path, &working_tree, directory).unwrap_or_else(|| path.clone()))
         .collect();
-    paths.extend(editable_dirs().iter().filter_map(|path| counterpart(path)));
+    paths.extend(
+        editable_dirs()
+            .iter()
+            .filter_map(|path| counterpart(path, &working_tree, directory)),
+    );
     if paths == inherited {
         return None;
     }
     env::join_paths(&paths).ok()
+}
+
+/// The copy in `directory` of a directory in the canonical `working_tree`, if it exists.
+fn counterpart(path: &Path, working_tree: &Path, directory: &Path) -> Option<PathBuf> {
+    if !path.is_absolute() {
+        return None;
+    }
+    let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let relative = resolved.strip_prefix(working_tree).ok()?;
+    let copy: PathBuf = directory.join(relative).components().collect();
+    copy.is_dir().then_some(copy)
 }
 
 /// The source directories of the editable packages of the first Python in `PATH`.

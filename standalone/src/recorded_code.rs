@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dagmar_api::{RunAccess as _, RunLog};
 use dagmar_common::context::{ReplacedSnapshot, RunContext};
 use dagmar_common::error::Error;
@@ -80,10 +80,13 @@ impl RecordedCode {
         Ok(Some(code))
     }
 
-    /// The snapshot from which Python steps import the project's modules. Nobody edits a fresh
-    /// directory.
+    /// The snapshot from which Python steps import the project's modules. None if steps run in a
+    /// copy or a fresh directory, which the user does not edit.
     pub fn snapshot(&self) -> Option<InPlaceSnapshot> {
-        let context = Some(&self.context).filter(|context| runs_in_working_tree(context))?;
+        let context = &self.context;
+        if !runs_in_working_tree(context) {
+            return None;
+        }
         Some(InPlaceSnapshot {
             root: context.in_place_snapshot?,
             taken_at: context.snapshot_time?,
@@ -98,27 +101,8 @@ impl RecordedCode {
         let (stop, stopped) = bounded::<()>(0);
         let shared = checker.clone();
 
-        // A file's ctime shows that it has changed, but not when it first did. Only an earlier check
-        // can vouch for the attempts that had ended by then.
-        let poll = move || {
-            let started = Instant::now();
-            let mut pause = CHECK_INTERVAL_MIN;
-            while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-                let mut checker = shared.lock().unwrap_or_else(PoisonError::into_inner);
-                let Some(checker) = checker.as_mut().filter(|checker| !checker.has_changed) else {
-                    return;
-                };
-                checker.load_baseline();
-                let check_started = Instant::now();
-                // The check at the end of the run tries again, and reports the error.
-                let _ = checker.check_and_save();
-                let usual = (started.elapsed() / 10).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
-                pause = usual.max(check_started.elapsed() * PAUSE_FACTOR);
-            }
-        };
-
         // Without the thread, a change counts against all attempts.
-        let _ = spawn_thread("code-watch", poll);
+        let _ = spawn_thread("code-watch", move || poll(&shared, &stopped));
         Some(CodeWatch {
             checker,
             _stop: stop,
@@ -126,8 +110,29 @@ impl RecordedCode {
     }
 }
 
-/// Records the working tree for a submission that has not, such as one that is made from the record
-/// of a run without a snapshot.
+/// Checks the working tree until it has changed, or the watch is dropped.
+///
+/// One check at the end would not do: a file's ctime shows that it has changed, but not when it
+/// first did. Only an earlier check can vouch for the attempts that had ended by then.
+fn poll(shared: &Mutex<Option<Checker>>, stopped: &Receiver<()>) {
+    let started = Instant::now();
+    let mut pause = CHECK_INTERVAL_MIN;
+    while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+        let mut checker = shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(checker) = checker.as_mut().filter(|checker| !checker.has_changed) else {
+            return;
+        };
+        checker.load_baseline();
+        let check_started = Instant::now();
+        // The check at the end of the run tries again, and reports the error.
+        let _ = checker.check_and_save();
+        let usual = (started.elapsed() / 10).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
+        pause = usual.max(check_started.elapsed() * PAUSE_FACTOR);
+    }
+}
+
+/// Takes a snapshot of the working tree if a submission has none, as when it is made from the
+/// record of a run without a snapshot.
 pub fn ensure_snapshot(
     directory: &StandaloneBackend,
     submission: &mut Submission,
@@ -211,7 +216,7 @@ struct Checker {
     live: PathBuf,
     graph: Bytes,
     context: RunContext,
-    /// That of the snapshot.
+    /// The code identity at the time of the snapshot.
     identity: CodeIdentity,
     taken_at: WallTime,
     /// Loaded on first use, so that no step waits for it.
@@ -234,8 +239,10 @@ impl Checker {
 
         let identity = context.code_identities.last()?.clone();
         let taken_at = context.snapshot_time?;
-        let saved = std::fs::read_to_string(live.join(VERIFIED_FILE)).ok();
-        let saved = saved.and_then(|text| text.parse().ok()).map(WallTime);
+        let saved = std::fs::read_to_string(live.join(VERIFIED_FILE))
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .map(WallTime);
         Some(Checker {
             directory: directory.clone(),
             live: live.to_owned(),
@@ -250,22 +257,23 @@ impl Checker {
     }
 
     fn load_baseline(&mut self) {
-        let load = || {
-            let snapshot = code_snapshot::load(&self.directory, self.context.in_place_snapshot?);
-            let outputs = DeclaredOutputs::of(&graph::decode(&self.graph).ok()?, &self.context);
-            let root = self.directory.project.root();
-            let commit = &self.identity.identifier;
-            Some(Baseline::new(
-                root,
-                snapshot.ok()?,
-                self.taken_at,
-                commit,
-                &outputs,
-            ))
-        };
         if self.baseline.is_none() {
-            self.baseline = load();
+            self.baseline = self.read_baseline();
         }
+    }
+
+    fn read_baseline(&self) -> Option<Baseline> {
+        let snapshot = code_snapshot::load(&self.directory, self.context.in_place_snapshot?);
+        let outputs = DeclaredOutputs::of(&graph::decode(&self.graph).ok()?, &self.context);
+        let root = self.directory.project.root();
+        let commit = &self.identity.identifier;
+        Some(Baseline::new(
+            root,
+            snapshot.ok()?,
+            self.taken_at,
+            commit,
+            &outputs,
+        ))
     }
 
     /// Adds an identity to the context at the first change.

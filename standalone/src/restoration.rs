@@ -142,9 +142,10 @@ impl KeptFiles {
         self.save_overwritten(project.root(), &store, notices)?;
         self.traced.apply(&store, project.root())?;
         let unpacker = Unpacker::new(&store, Existing::ReplaceFiles);
-        let mut artifacts = self.artifacts.into_iter();
-        artifacts
-            .try_for_each(|(directory, entries)| unpacker.unpack(&Tree::new(entries)?, &directory))
+        for (directory, entries) in self.artifacts {
+            unpacker.unpack(&Tree::new(entries)?, &directory)?;
+        }
+        Ok(())
     }
 
     fn save_overwritten(
@@ -157,13 +158,13 @@ impl KeptFiles {
             return Ok(());
         }
         let mut writer = store.writer()?;
-        let blobs = self
-            .unsaved
-            .iter()
-            .map(|path| writer.add_file(&root.join(path.as_path())));
-        let blobs = blobs.collect::<Result<Vec<_>, Error>>()?;
+        let mut blobs = Vec::new();
+        for path in &self.unsaved {
+            let (blob, _) = writer.add_file(&root.join(path.as_path()))?;
+            blobs.push(blob);
+        }
         writer.commit_durably()?;
-        for (path, (blob, _)) in self.unsaved.iter().zip(blobs) {
+        for (path, blob) in self.unsaved.iter().zip(blobs) {
             let copy = TracedPath::within(root, &store.path(blob));
             notices.info(format!(
                 "restoring {path}; the replaced version is in {copy}"
@@ -238,8 +239,7 @@ impl<'a> Overwriting<'a> {
         current: &FileState,
     ) -> Result<bool, Error> {
         // A missing file that cannot be restored is noticed by the steps that need it.
-        let metadata = fs::symlink_metadata(self.project.root().join(path.as_path()));
-        let metadata = match metadata {
+        let metadata = match fs::symlink_metadata(self.project.root().join(path.as_path())) {
             Ok(metadata) if *current != FileState::Directory => metadata,
             _ => return Ok(write.is_restorable()),
         };
@@ -262,8 +262,8 @@ impl<'a> Overwriting<'a> {
         }
     }
 
-    /// The user may have edited a file while a step ran, so its time proves nothing. Returns false
-    /// if its content cannot be stored.
+    /// Arranges for a copy of a file before it is overwritten. Even a file that changed while a
+    /// step ran may be the user's edit. Returns false if its content cannot be stored.
     fn plan_to_save(&mut self, path: &TracedPath, current: &FileState) -> bool {
         match current {
             FileState::Link(_) => true,
@@ -276,7 +276,8 @@ impl<'a> Overwriting<'a> {
         }
     }
 
-    /// A copy in a code snapshot is not enough: each run takes one, with the user's edits in it.
+    /// Whether a step has written this content, and the catalog has it. A copy in a code snapshot
+    /// is not enough: each run takes one, with the user's edits in it.
     fn is_stored_output(&mut self, state: &FileState) -> Result<bool, Error> {
         let Some(hash) = state.hash().filter(|hash| self.contents.holds(*hash)) else {
             return Ok(false);

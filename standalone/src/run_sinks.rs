@@ -24,16 +24,21 @@ pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
         if run.record.context.reproduction.is_some() {
             return Ok(());
         }
-        let sinks = SinkKind::ALL.map(|kind| match kind {
-            // The outbox of the run serves it.
-            SinkKind::Notifier => Ok(()),
-            SinkKind::RunLogStore => store_run_logs(project, run),
-            _ => send(kind, run),
-        });
-        let results = sinks
-            .into_iter()
-            .chain([store_copies::write(project, archive, run)]);
-        let errors: Vec<Error> = results.filter_map(Result::err).collect();
+        let mut errors = Vec::new();
+        for kind in SinkKind::ALL {
+            let delivered = match kind {
+                // Notifications are sent from the outbox of the run.
+                SinkKind::Notifier => Ok(()),
+                SinkKind::RunLogStore => store_run_logs(project, run),
+                _ => send(kind, run),
+            };
+            if let Err(error) = delivered {
+                errors.push(error);
+            }
+        }
+        if let Err(error) = store_copies::write(project, archive, run) {
+            errors.push(error);
+        }
         for error in &errors {
             tracing::warn!(run = %run.record.run_id, %error, "cannot deliver the run");
         }

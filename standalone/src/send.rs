@@ -123,16 +123,17 @@ impl Transfer<'_> {
         let checkpoints = checkpoints(project, &store, archive, snapshot)?;
         let uses = BlobUses::collect(&store, |references| {
             references.values(&record.initial_parameters)?;
-            let mut earlier = context
-                .replaced_snapshots
-                .iter()
-                .filter_map(|replaced| replaced.snapshot);
-            earlier.try_for_each(|root| references.tree(root))?;
+            for replaced in &context.replaced_snapshots {
+                if let Some(root) = replaced.snapshot {
+                    references.tree(root)?;
+                }
+            }
             plan::follow_results(references, plan.stored_results())?;
             plan::follow_results(references, plan.traces())?;
-            checkpoints
-                .iter()
-                .try_for_each(|(_, listing)| references.tree(*listing))
+            for (_, listing) in &checkpoints {
+                references.tree(*listing)?;
+            }
+            Ok(())
         })?;
         let blobs = Vec::from_iter(uses.resolve(|pack| store.contains(pack)));
         self.cluster.upload(&|_| {}, &mut |sink| {
@@ -217,11 +218,9 @@ fn checkpoints(
             let listing = listings
                 .entry(task)
                 .or_insert_with(|| store_local_checkpoint(store, task, project.root()));
-            checkpoints.extend(
-                listing
-                    .clone()?
-                    .map(|other| (sent_checkpoint_key(run, &step.path, snapshot), other)),
-            );
+            if let Some(root) = listing.clone()? {
+                checkpoints.push((sent_checkpoint_key(run, &step.path, snapshot), root));
+            }
         }
         Ok(())
     })?;

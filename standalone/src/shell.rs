@@ -199,21 +199,20 @@ fn spawn_shell(live: &LiveRun, notices: Notices) -> Result<PathBuf, Error> {
 
 fn run_shell(dir: &Path) -> io::Result<()> {
     let read = |name: &str| fs::read(dir.join(name));
-    let argv = read("words")?;
+    let words = read("words")?;
     let environment = read("environment")?;
-    let argv = argv
+    let argv: Vec<_> = words
         .split(|byte| *byte == 0)
-        .filter(|word| !word.is_empty());
-    let argv: Vec<_> = argv
+        .filter(|word| !word.is_empty())
         .map(|word| String::from_utf8_lossy(word).into_owned())
         .collect();
     let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
 
     // For a step in a container, the shell runs in the container too.
     let (shell, argv) = container::shell_command(&argv, dir).unwrap_or((vec![shell], argv));
-    let argv: Vec<_> = argv.iter().map(|word| shell_quote(word)).collect();
+    let quoted: Vec<_> = argv.iter().map(|word| shell_quote(word)).collect();
     let step = dir.join(STEP_COMMAND);
-    fs::write(&step, format!("#!/bin/sh\nexec {}\n", argv.join(" ")))?;
+    fs::write(&step, format!("#!/bin/sh\nexec {}\n", quoted.join(" ")))?;
     fs::set_permissions(&step, fs::Permissions::from_mode(0o755))?;
 
     let entries = environment.split(|byte| *byte == 0).filter_map(|entry| {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, unbounded};
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -15,54 +15,54 @@ const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 pub fn listen() -> Receiver<()> {
     let (sender, receiver) = unbounded();
     let (ready, is_ready) = crossbeam_channel::bounded::<()>(1);
-    let listen = move || {
-        let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
-            .enable_io()
-            .build()
-        else {
-            return;
-        };
-        runtime.block_on(async move {
-            let handlers = (
-                signal(SignalKind::interrupt()),
-                signal(SignalKind::terminate()),
-            );
-            let (Ok(mut interrupt), Ok(mut terminate)) = handlers else {
-                return;
-            };
-
-            // With a handler, a write beyond `ulimit -f` is an error and does not end the process.
-            let _too_large = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()));
-            drop(ready);
-            let mut last_term: Option<Instant> = None;
-            loop {
-                let received = tokio::select! {
-                    received = interrupt.recv() => received.map(|()| false),
-                    received = terminate.recv() => received.map(|()| true),
-                };
-                let Some(is_term) = received else { return };
-                let is_duplicate =
-                    is_term && last_term.is_some_and(|last| last.elapsed() < DEBOUNCE_INTERVAL);
-                if is_duplicate {
-                    continue;
-                }
-                if sender.send(()).is_err() {
-                    return;
-                }
-                if is_term {
-                    last_term = Some(Instant::now());
-                }
+    let spawned = std::thread::Builder::new()
+        .name("signals".to_owned())
+        .spawn(move || {
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            if let Ok(runtime) = builder.enable_io().build() {
+                runtime.block_on(forward_signals(sender, ready));
             }
         });
-    };
 
-    if std::thread::Builder::new()
-        .name("signals".to_owned())
-        .spawn(listen)
-        .is_ok()
-    {
+    if spawned.is_ok() {
         // The thread drops the sender when it is listening or has failed; either ends this wait.
         let _ = is_ready.recv();
     }
     receiver
+}
+
+/// Drops `ready` once the handlers are installed.
+async fn forward_signals(sender: Sender<()>, ready: Sender<()>) {
+    let handlers = (
+        signal(SignalKind::interrupt()),
+        signal(SignalKind::terminate()),
+    );
+    let (Ok(mut interrupt), Ok(mut terminate)) = handlers else {
+        return;
+    };
+
+    // With a handler, a write beyond `ulimit -f` is an error and does not end the process.
+    let _too_large = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()));
+    drop(ready);
+    let mut last_term: Option<Instant> = None;
+    loop {
+        let (received, is_term) = tokio::select! {
+            received = interrupt.recv() => (received, false),
+            received = terminate.recv() => (received, true),
+        };
+        if received.is_none() {
+            return;
+        }
+        let is_duplicate =
+            is_term && last_term.is_some_and(|last| last.elapsed() < DEBOUNCE_INTERVAL);
+        if is_duplicate {
+            continue;
+        }
+        if sender.send(()).is_err() {
+            return;
+        }
+        if is_term {
+            last_term = Some(Instant::now());
+        }
+    }
 }

@@ -51,8 +51,9 @@ impl Stamp {
         let created = metadata
             .created()
             .ok()
-            .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        let created = created.unwrap_or_default().as_nanos();
+            .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
+            .unwrap_or_default()
+            .as_nanos();
         Ok(directory.join(format!(".{name}-{:x}-{created:x}", metadata.ino())))
     }
 }

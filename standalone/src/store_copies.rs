@@ -26,17 +26,8 @@ enum Destination {
 pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Result<(), Error> {
     let run = &ended.record.run_id;
     let context = &ended.record.context;
-    let destination = |store: &Option<StoreConfig>| {
-        let destination = store.as_ref().and_then(|store| store.location.as_deref());
-        // Dagmar's own directories need no copy.
-        let destination = destination.filter(|destination| !destination.starts_with(STATE_DIR));
-        destination
-            .map(|destination| Destination::parse(destination, project.root()))
-            .transpose()
-    };
-
-    let logs = destination(&context.run_log_store)?;
-    let catalog = destination(&context.catalog)?;
+    let logs = Destination::of(context.run_log_store.as_ref(), project.root())?;
+    let catalog = Destination::of(context.catalog.as_ref(), project.root())?;
     if let Some(destination) = logs {
         let name = format!("{run}.json");
         let path = match &destination {
@@ -57,12 +48,23 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
         }
     }
 
-    catalog.map_or(Ok(()), |destination| {
-        copy_files(project, archive, ended, &destination)
-    })
+    if let Some(destination) = catalog {
+        copy_files(project, archive, ended, &destination)?;
+    }
+    Ok(())
 }
 
 impl Destination {
+    /// None if the store has no location, or is in the state directory, which needs no copy.
+    fn of(store: Option<&StoreConfig>, root: &Path) -> Result<Option<Destination>, Error> {
+        match store.and_then(|store| store.location.as_deref()) {
+            Some(location) if !location.starts_with(STATE_DIR) => {
+                Destination::parse(location, root).map(Some)
+            }
+            _ => Ok(None),
+        }
+    }
+
     fn parse(location: &str, root: &Path) -> Result<Destination, Error> {
         if dagmar_storage::bucket::is_url(location) {
             SharedStore::open(location).map(Destination::Bucket)

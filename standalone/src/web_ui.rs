@@ -54,7 +54,10 @@ impl UiServer {
         let runtime = dagmar_client::runtime()?;
         let token = format!("{:032x}", new_request_id()?.0);
         let signer = UrlSigner::new(&new_request_id()?.0.to_le_bytes());
-        let secrets = Arc::new((LocalToken::new(&token), signer.clone()));
+        let secrets = Arc::new(AccessSecrets {
+            token: LocalToken::new(&token),
+            signer: signer.clone(),
+        });
         let routes = web::add_routes(backend.routes(runtime.handle())?, backend.source(), signer)
             .layer(from_fn_with_state(secrets, authorize));
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -123,31 +126,31 @@ impl UiBackend for Client {
                     Ok(()) => connection.call(request.map(Body::new)).await,
                     Err(error) => Err(error),
                 };
-                response
-                    .map(|response| response.map(axum::body::Body::new))
-                    .unwrap_or_else(|error| {
-                        let error = Error::new(
-                            Code::Unreachable,
-                            "the coordinator is not responding",
-                        )
-                        .with_detail(error.to_string())
-                        .with_detail(
-                            "runs continue when the coordinator is back; the web UI reconnects \
-                             automatically",
-                        );
-                        to_status(&error)
-                            .into_http::<Body>()
-                            .map(axum::body::Body::new)
-                            .into_response()
-                    })
+                match response {
+                    Ok(response) => response.map(axum::body::Body::new),
+                    Err(error) => unreachable_response(&error),
+                }
             }
         };
+
         Ok(Router::new().fallback(forward))
     }
 
     fn source(&self) -> UiSource {
         UiSource::Proxy(self.coordinator_address().unwrap_or_default())
     }
+}
+
+fn unreachable_response(cause: &dyn std::fmt::Display) -> Response {
+    let error = Error::new(Code::Unreachable, "the coordinator is not responding")
+        .with_detail(cause.to_string())
+        .with_detail(
+            "runs continue when the coordinator is back; the web UI reconnects automatically",
+        );
+    to_status(&error)
+        .into_http::<Body>()
+        .map(axum::body::Body::new)
+        .into_response()
 }
 
 fn display_name(path: &Path) -> String {
@@ -172,12 +175,17 @@ fn run_routes(runs: Arc<dyn RunService>) -> Routes {
         .add_service(RunGrpc::diagram_server(runs))
 }
 
+struct AccessSecrets {
+    token: Option<LocalToken>,
+    signer: UrlSigner,
+}
+
 async fn authorize(
-    State(secrets): State<Arc<(Option<LocalToken>, UrlSigner)>>,
+    State(secrets): State<Arc<AccessSecrets>>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let (token, signer) = &*secrets;
+    let AccessSecrets { token, signer } = &*secrets;
     match check_access(token.as_ref(), signer, &request) {
         Ok(Some(namespace)) => drop(request.extensions_mut().insert(namespace)),
         Ok(None) => {}

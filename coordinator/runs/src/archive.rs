@@ -70,9 +70,10 @@ pub fn write(
         |staging, put| {
             // First, because reading the entries of a download is what fetches its logs.
             let segments = write_segments(entries, put)?;
-            let logs = extras.logs.map_or(Ok(Vec::new()), |logs| {
-                link_logs(logs, &staging.join(LOGS_DIR))
-            })?;
+            let logs = match extras.logs {
+                Some(logs) => link_logs(logs, &staging.join(LOGS_DIR))?,
+                None => Vec::new(),
+            };
             finish(
                 ArchiveManifest {
                     logs,
@@ -140,9 +141,10 @@ fn install(
 /// Renames a damaged archive instead of deleting it, so that it can be examined.
 fn move_damaged(target: &Path) -> Result<(), Error> {
     let mut names = (0..).map(|number| target.with_extension(format!("damaged-{number}")));
-    let unused = names.find(|name| !name.exists());
-    let renamed = unused.map_or(Ok(()), |name| fs::rename(target, name));
-    renamed.map_err(|error| Error::storage("rename", target, &error))
+    if let Some(unused) = names.find(|name| !name.exists()) {
+        fs::rename(target, unused).map_err(|error| Error::storage("rename", target, &error))?;
+    }
+    Ok(())
 }
 
 /// Produces the files of an archive that has no log segments.
@@ -178,7 +180,8 @@ fn finish(
         GRAPH_FILE,
         &envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, graph),
     )?;
-    put(MANIFEST_FILE, &seal_manifest(&manifest)).map(|()| manifest)
+    put(MANIFEST_FILE, &seal_manifest(&manifest))?;
+    Ok(manifest)
 }
 
 /// Whether an archive can have a file at this path. None of these names can be executed or imported.
@@ -209,35 +212,41 @@ fn write_segments(
     let mut folded = Vec::new();
     let mut writer = SegmentWriter::default();
     let mut names = Vec::new();
-    let mut write_segment = |full: Option<(SegmentInfo, Vec<u8>)>| -> Result<(), Error> {
-        let Some((name, bytes)) = full else {
-            return Ok(());
-        };
-        put(&segment_file(&name), &bytes)?;
-        names.push(name);
-        if names.len() > ARCHIVE_SEGMENTS_MAX {
-            let limit = ARCHIVE_SEGMENTS_MAX;
-            return Err(Error::new(
-                Code::Storage,
-                format!("the run is too large to archive: more than {limit} segments"),
-            ));
-        }
-        Ok(())
-    };
 
     for entry in entries {
         folder.push(entry?, &mut folded);
         for entry in folded.drain(..) {
-            write_segment(writer.push(&entry))?;
+            put_segment(writer.push(&entry), &mut names, put)?;
         }
     }
 
     folder.finish(&mut folded);
     for entry in folded {
-        write_segment(writer.push(&entry))?;
+        put_segment(writer.push(&entry), &mut names, put)?;
     }
-    write_segment(writer.finish())?;
+    put_segment(writer.finish(), &mut names, put)?;
     Ok(names)
+}
+
+/// Stores the segment that a writer has completed, if any, and adds it to `names`.
+fn put_segment(
+    full: Option<(SegmentInfo, Vec<u8>)>,
+    names: &mut Vec<SegmentInfo>,
+    put: &mut PutFile<'_>,
+) -> Result<(), Error> {
+    let Some((name, bytes)) = full else {
+        return Ok(());
+    };
+    put(&segment_file(&name), &bytes)?;
+    names.push(name);
+    if names.len() > ARCHIVE_SEGMENTS_MAX {
+        let limit = ARCHIVE_SEGMENTS_MAX;
+        return Err(Error::new(
+            Code::Storage,
+            format!("the run is too large to archive: more than {limit} segments"),
+        ));
+    }
+    Ok(())
 }
 
 /// Hard-links all files of `from` into `to` and returns their names.
@@ -303,6 +312,21 @@ impl ArchiveFiles {
                 fs::read(&path).map_err(|error| Error::storage("read", &path, &error))
             }
             ArchiveFiles::Packed(packed) => packed.read(name),
+        }
+    }
+
+    /// The entries of a segment, or a single error if it cannot be read.
+    fn entries_of(&self, segment: &SegmentInfo) -> Vec<Result<RunLogEntry, Error>> {
+        let mut entries = Vec::new();
+        let read = self.decode(&segment_file(segment), |bytes| {
+            read_segment(segment, bytes, &mut |entry| {
+                entries.push(Ok(entry));
+                Ok(())
+            })
+        });
+        match read {
+            Ok(()) => entries,
+            Err(error) => vec![Err(error)],
         }
     }
 
@@ -384,7 +408,8 @@ impl Archive {
     /// Opens an archive that was copied to `dir`, every byte verified.
     pub fn open_verified(dir: &Path) -> Result<Archive, Error> {
         let archive = Archive::open_at(dir.to_owned())?;
-        archive.verify().map(|()| archive)
+        archive.verify()?;
+        Ok(archive)
     }
 
     pub(crate) fn open_at(dir: PathBuf) -> Result<Archive, Error> {
@@ -442,7 +467,7 @@ impl Archive {
             ..
         } = &self.manifest;
 
-        // The names become paths, and anybody may have written the manifest.
+        // The names become paths, and an imported manifest is untrusted.
         if !logs.iter().all(|name| is_log_segment(name)) {
             let message = format!("the archive of {} has an invalid file name", record.run_id);
             return Err(Error::new(Code::Damaged, message));
@@ -514,22 +539,8 @@ impl Archive {
                 return Box::new((0..entries.len()).map(move |at| Ok(entries[at].clone())));
             }
         };
-        Box::new(
-            self.manifest
-                .segments
-                .clone()
-                .into_iter()
-                .flat_map(move |segment| {
-                    let mut entries = Vec::new();
-                    let read = files.decode(&segment_file(&segment), |bytes| {
-                        read_segment(&segment, bytes, &mut |entry| {
-                            entries.push(Ok(entry));
-                            Ok(())
-                        })
-                    });
-                    read.map_or_else(|error| vec![Err(error)], |()| entries)
-                }),
-        )
+        let segments = self.manifest.segments.clone().into_iter();
+        Box::new(segments.flat_map(move |segment| files.entries_of(&segment)))
     }
 
     pub fn run_log(&self) -> Result<RunLog, Error> {
@@ -544,32 +555,26 @@ impl Archive {
         let Contents::Stored(files) = &self.contents else {
             return Ok(());
         };
-        self.manifest.segments.iter().try_for_each(|segment| {
+        for segment in &self.manifest.segments {
             files.decode(&segment_file(segment), |bytes| {
                 verify_segment(segment, bytes)
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
     /// Verifies every file of a directory.
     fn verify(&self) -> Result<(), Error> {
         self.graph()?;
         self.verify_segments()?;
-        match self
-            .manifest
-            .logs
-            .iter()
-            .find(|name| !self.logs().join(name).is_file())
-        {
-            None => Ok(()),
-            Some(name) => {
-                let path = self.logs().join(name);
-                Err(Error::new(
-                    Code::Damaged,
-                    format!("{} not found", path.display()),
-                ))
+        for name in &self.manifest.logs {
+            let path = self.logs().join(name);
+            if !path.is_file() {
+                let message = format!("{} not found", path.display());
+                return Err(Error::new(Code::Damaged, message));
             }
         }
+        Ok(())
     }
 }
 

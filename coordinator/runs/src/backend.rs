@@ -60,21 +60,21 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
 
     /// When each of these live runs becomes late, if ever. Runs that cannot be read are left out.
     fn deadlines(&self, runs: Vec<RunId>) -> Result<HashMap<RunId, Option<WallTime>>, Error> {
-        let read = |run: RunId| {
-            let RunLog { record, graph, .. } =
-                self.with_run(&run, |view| view.run_log(&run)).ok()?;
-            let limit = decode_settings(&graph).ok()?.deadline;
-            Some((
-                run,
-                run_deadline(
+        let mut deadlines = HashMap::new();
+        for run in runs {
+            if let Ok(RunLog { record, graph, .. }) = self.with_run(&run, |view| view.run_log(&run))
+                && let Ok(settings) = decode_settings(&graph)
+            {
+                let deadline = run_deadline(
                     &record.context,
                     record.generation,
                     record.submitted_at,
-                    limit,
-                ),
-            ))
-        };
-        Ok(runs.into_iter().filter_map(read).collect())
+                    settings.deadline,
+                );
+                deadlines.insert(run, deadline);
+            }
+        }
+        Ok(deadlines)
     }
 
     /// Writes a run to the log, and returns when it is durable.

@@ -41,7 +41,7 @@ fn display_name(blob: Digest) -> PathBuf {
     blob.to_string().into()
 }
 
-/// Those of these blobs that a backend does not have.
+/// Returns the blobs that a backend does not have.
 pub(crate) fn missing(
     backend: &impl Retention,
     blobs: &[Digest],
@@ -63,10 +63,9 @@ pub fn follow_run(references: &mut References<'_>, run_log: RunLog) -> Result<()
         match entry? {
             RunLogEntry::Node(node) => follow_step(references, &node)?,
             RunLogEntry::Repeated(folded) => {
-                folded
-                    .nodes
-                    .iter()
-                    .try_for_each(|node| follow_step(references, node))?;
+                for node in &folded.nodes {
+                    follow_step(references, node)?;
+                }
             }
             RunLogEntry::Frame(_) => {}
         }
@@ -88,17 +87,20 @@ pub fn follow_snapshots(
     context: &RunContext,
 ) -> Result<(), Error> {
     crate::reproduce::follow(references, context)?;
-    code_snapshots::all_snapshots(context)
-        .into_iter()
-        .try_for_each(|snapshot| references.snapshot(snapshot))
+    for snapshot in code_snapshots::all_snapshots(context) {
+        references.snapshot(snapshot)?;
+    }
+    Ok(())
 }
 
-/// The inputs count too: those of a kept step may come from a step that has run again since.
+/// Follows the outputs and the inputs of a step. The inputs of a kept step may be in no other
+/// record, because their producer has run again since.
 fn follow_step(references: &mut References<'_>, node: &NodeRecord) -> Result<(), Error> {
     references.values(&node.outputs)?;
-    node.attempts
-        .iter()
-        .try_for_each(|attempt| references.values(&attempt.parameters))
+    for attempt in &node.attempts {
+        references.values(&attempt.parameters)?;
+    }
+    Ok(())
 }
 
 /// Copies the blobs that `follow` reaches into a store. `fetch` copies some from their origin.
@@ -111,17 +113,21 @@ pub fn download(
     let mut requested = HashSet::new();
     let uses = loop {
         let uses = BlobUses::collect(into, follow)?;
-        let new = uses
-            .whole()
-            .filter(|blob| requested.insert(*blob) && !into.contains(*blob));
-        match Vec::from_iter(new) {
-            new if new.is_empty() => break uses,
-            new => fetch(&new)?,
+        let mut missing = Vec::new();
+        for blob in uses.whole() {
+            if requested.insert(blob) && !into.contains(blob) {
+                missing.push(blob);
+            }
         }
+        if missing.is_empty() {
+            break uses;
+        }
+        fetch(&missing)?;
     };
     let fetch_if_present = |packs: &[Digest]| match fetch(packs) {
+        Ok(()) => Ok(true),
         Err(error) if error.code == Code::NotFound => Ok(false),
-        fetched => fetched.map(|()| true),
+        Err(error) => Err(error),
     };
     let packs: Vec<Digest> = uses.packs().collect();
     if packs.is_empty() || fetch_if_present(&packs)? {

@@ -57,7 +57,7 @@ pub fn missed_changes(
     }
 
     changes.sort_by_key(|change| change.index);
-    // Steps without a process have no recorded time, so they get that of the previous change.
+    // Steps without a process have no recorded time, so they get the time of the previous change.
     let mut previous = run.submitted_at;
     for change in &mut changes {
         match change.at {

@@ -1,7 +1,9 @@
 //! The code snapshots of a run. After a retry or a resume with changed code it has several, because
 //! kept steps ran with the earlier ones.
 
-use dagmar_api::RunLog;
+use std::sync::Arc;
+
+use dagmar_api::{RunLog, RunLogEntries};
 use dagmar_common::context::{ReplacedSnapshot, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
@@ -23,14 +25,11 @@ const PINNED_STEPS_MAX: usize = 5_000;
 pub fn inherit(next: &mut RunContext, record: &RunRecord) {
     let last = &record.context;
     let snapshot = next.snapshot();
-    // The middle between two generations tolerates the most clock skew of workers.
-    let until = WallTime(
-        record
-            .ended_at
-            .unwrap_or(record.submitted_at)
-            .0
-            .midpoint(clock::wall().0),
-    );
+    // Attempts are matched to snapshots by their start times. A boundary halfway between the two
+    // generations tolerates the most clock skew of workers.
+    let ended_at = record.ended_at.unwrap_or(record.submitted_at);
+    let until = WallTime(ended_at.0.midpoint(clock::wall().0));
+
     next.step_snapshots.clear();
     next.replaced_snapshots.clone_from(&last.replaced_snapshots);
     if last.snapshot() != snapshot {
@@ -45,11 +44,11 @@ pub fn inherit(next: &mut RunContext, record: &RunRecord) {
 
     let identity = next
         .identity_of(snapshot)
-        .or_else(|| last.identity_of(Some(snapshot?)));
-    let identity = identity.map(|identity| CodeIdentity {
-        since: until,
-        ..identity.clone()
-    });
+        .or_else(|| last.identity_of(Some(snapshot?)))
+        .map(|identity| CodeIdentity {
+            since: until,
+            ..identity.clone()
+        });
     next.code_identities = last
         .code_identities
         .iter()
@@ -69,31 +68,35 @@ pub fn use_recorded(
     }
     context.code_snapshot = context.snapshot();
 
-    // Only a directory has imported runs, whose files may be missing.
+    // A run that was imported into a directory may lack its files. A cluster has no imported runs,
+    // so it needs no check.
     if backend.working_tree().is_none() {
         return Ok(());
     }
     for root in all_snapshots(context) {
-        let snapshot = code_snapshot::load(backend, root);
-        let snapshot = match snapshot
-            .and_then(|snapshot| code_snapshot::with_available_files(backend, snapshot))
-        {
-            Err(error) if error.code == Code::NotFound => return Err(missing_snapshot_error(run)),
-            snapshot => snapshot?,
-        };
-
-        let mut uses = BlobUses::default();
-        for used in snapshot.files().filter_map(|(_, file)| BlobUse::of(file)) {
-            uses.insert(used);
-        }
-        if !uses
-            .unsatisfied(&|digests| blobs::missing(backend, digests))?
-            .is_empty()
-        {
+        if !is_snapshot_stored(backend, root)? {
             return Err(missing_snapshot_error(run));
         }
     }
     Ok(())
+}
+
+/// Whether the backend has the listing of a snapshot, and the blobs that the listing refers to.
+fn is_snapshot_stored(backend: &impl RunBackend, root: Digest) -> Result<bool, Error> {
+    let loaded = code_snapshot::load(backend, root)
+        .and_then(|snapshot| code_snapshot::with_available_files(backend, snapshot));
+    let snapshot = match loaded {
+        Ok(snapshot) => snapshot,
+        Err(error) if error.code == Code::NotFound => return Ok(false),
+        Err(error) => return Err(error),
+    };
+
+    let mut uses = BlobUses::default();
+    for used in snapshot.files().filter_map(|(_, file)| BlobUse::of(file)) {
+        uses.insert(used);
+    }
+    let missing = uses.unsatisfied(&|digests| blobs::missing(backend, digests))?;
+    Ok(missing.is_empty())
 }
 
 pub(crate) fn missing_snapshot_error(run: &RunId) -> Error {
@@ -116,47 +119,65 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
     let replaced = recorded.replaced_snapshots;
     let mut default = last;
     if !replaced.is_empty() {
-        // The steps of each snapshot, including the last one.
-        let mut paths = vec![Vec::new(); replaced.len() + 1];
-        for_each_step(run_log.entries, |step| {
-            if step.frame_count == 0 {
-                // Results from `--use-cached` have no attempts, and match the first snapshot.
-                let started = step.attempts.last().map(|last| last.started_at);
-                paths[replaced.partition_point(|entry| entry.until < started)].push(step.path);
-            }
-            Ok(())
-        })?;
-        let snapshot = |index: usize| {
-            replaced
-                .get(index)
-                .map_or(last, |entry| entry.snapshot)
-                .or(last)
-        };
-
-        // The list is shortest if the most common snapshot is the default.
-        let common = (0..paths.len())
-            .max_by_key(|index| paths[*index].len())
+        let mut groups = group_steps(run_log.entries, &replaced, last)?;
+        // The snapshot with the most steps becomes the default, so the fewest steps need a pin.
+        let largest = (0..groups.len())
+            .max_by_key(|index| groups[*index].paths.len())
             .unwrap_or_default();
-        default = snapshot(common);
-        for (index, paths) in paths
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| *index != common)
-        {
-            pinned.extend(
-                paths
-                    .iter()
-                    .filter_map(|path| Some((path.to_string(), snapshot(index)?))),
-            );
+        default = groups.remove(largest).snapshot;
+
+        for group in groups {
+            let Some(snapshot) = group.snapshot else {
+                continue;
+            };
+            for path in group.paths {
+                pinned.insert(path.to_string(), snapshot);
+            }
         }
     }
 
-    if (pinned.is_empty() && default == last) || pinned.len() > PINNED_STEPS_MAX {
+    let all_use_last = pinned.is_empty() && default == last;
+    if all_use_last || pinned.len() > PINNED_STEPS_MAX {
         return Ok(false);
     }
     next.code_snapshot = default;
     next.step_snapshots = pinned;
     Ok(true)
+}
+
+/// The steps that last ran in one snapshot.
+struct StepGroup {
+    snapshot: Option<Digest>,
+    paths: Vec<Arc<str>>,
+}
+
+/// Returns a group for each replaced snapshot, followed by a group for `last`, which also stands in
+/// for any snapshot that was not recorded.
+fn group_steps(
+    entries: RunLogEntries,
+    replaced: &[ReplacedSnapshot],
+    last: Option<Digest>,
+) -> Result<Vec<StepGroup>, Error> {
+    let mut groups: Vec<StepGroup> = replaced
+        .iter()
+        .map(|entry| entry.snapshot.or(last))
+        .chain([last])
+        .map(|snapshot| StepGroup {
+            snapshot,
+            paths: Vec::new(),
+        })
+        .collect();
+
+    for_each_step(entries, |step| {
+        if step.frame_count == 0 {
+            // A result from `--use-cached` has no attempts, so it lands in the first group.
+            let started_at = step.attempts.last().map(|attempt| attempt.started_at);
+            let index = replaced.partition_point(|entry| entry.until < started_at);
+            groups[index].paths.push(step.path);
+        }
+        Ok(())
+    })?;
+    Ok(groups)
 }
 
 /// Every snapshot that attempts of a run had, the latest first.

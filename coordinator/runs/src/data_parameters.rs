@@ -10,6 +10,7 @@ use dagmar_common::graph::{self, Parameter};
 use dagmar_common::ids::Digest;
 use dagmar_common::markers::has_markers;
 use dagmar_common::record::Submission;
+use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::BlobUses;
 
@@ -40,17 +41,11 @@ pub fn check(
     let declared = graph::decode_parameters(&submission.graph).unwrap_or_default();
     for Parameter { name, kind, .. } in declared.iter().filter(|parameter| parameter.kind.is_data())
     {
-        let mut values = submission
-            .parameters
-            .iter()
-            .filter(|(other, _)| **other == **name);
-        let value = values
-            .next()
-            .filter(|(_, value)| kind.accepts(value) && values.next().is_none());
+        let value = only_value(submission, name).filter(|value| kind.accepts(value));
         let name = sanitize(name);
         let kind = kind.as_str();
         let upload = format!("dagmar run FILE -p {name}=PATH    uploads a path, or pins a URL");
-        let Some(reference) = value.and_then(|(_, value)| DataRef::from_value(value)) else {
+        let Some(reference) = value.and_then(DataRef::from_value) else {
             let message = format!("parameter {name} must refer to a stored {kind}");
             return Err(Error::new(Code::Usage, message)
                 .with_detail("a coordinator does not read paths or list buckets for a submitter")
@@ -70,6 +65,19 @@ pub fn check(
         }
     }
     Ok(())
+}
+
+/// The value of a parameter. None if it is missing, or given more than once.
+fn only_value<'a>(submission: &'a Submission, name: &str) -> Option<&'a Value> {
+    let mut matching = submission
+        .parameters
+        .iter()
+        .filter(|(other, _)| **other == *name);
+    let (_, value) = matching.next()?;
+    if matching.next().is_some() {
+        return None;
+    }
+    Some(value)
 }
 
 fn is_stored(

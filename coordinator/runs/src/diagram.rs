@@ -23,9 +23,9 @@ static LAYOUTS: Mutex<VecDeque<CachedLayout>> = Mutex::new(VecDeque::new());
 
 struct CachedLayout {
     graph: Digest,
-    /// A digest, since a viewer chooses how long the list is.
+    /// The digest of the list of folded steps. The client can make the list itself very long.
     folded: Digest,
-    /// A layout that exceeds a limit has taken the longest.
+    /// Errors are cached too, because a layout that exceeds a limit is the slowest to repeat.
     diagram: Result<Arc<Diagram>, Error>,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::error::Error;
-use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind, Task};
+use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
 use dagmar_common::scope::{Scope, ValueView};
@@ -26,7 +26,7 @@ pub struct StepForecast {
     pub hits: u64,
     misses: u64,
     unknown: u64,
-    /// Those of the first miss.
+    /// The reasons for the first miss.
     reasons: Vec<String>,
     /// Why the first unknown instance could not be looked up, if its turn had come.
     obstacle: Option<String>,
@@ -120,7 +120,9 @@ fn plan_from_cache(
         _ => (CacheForecast::new(), UNKNOWN_ON_CLUSTER),
     };
 
-    let step = |(path, task): (String, &Task)| {
+    let mut steps = graph.steps();
+    let mut listed = Vec::new();
+    for (path, task) in steps.by_ref().take(Listing::All.limit()) {
         let step = match task.cache {
             Some(_) => forecast
                 .remove(&path)
@@ -131,18 +133,11 @@ fn plan_from_cache(
                 ..Default::default()
             },
         };
-        v1::PlannedStep {
+        listed.push(v1::PlannedStep {
             path: format_step_path(&path),
             ..step
-        }
-    };
-
-    let mut steps = graph.steps();
-    let listed = steps
-        .by_ref()
-        .take(Listing::All.limit())
-        .map(step)
-        .collect();
+        });
+    }
     v1::RunPlan {
         steps: listed,
         omitted_step_count: steps.count() as u64,
@@ -236,32 +231,47 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
     skipped
 }
 
+/// The resources and labels of a worker, in the form against which requirements are checked.
+struct WorkerCapacity<'a> {
+    worker: &'a v1::WorkerSummary,
+    amounts: Vec<(String, u64)>,
+    labels: Vec<(String, String)>,
+}
+
+impl<'a> WorkerCapacity<'a> {
+    fn of(worker: &'a v1::WorkerSummary) -> Self {
+        WorkerCapacity {
+            worker,
+            amounts: worker
+                .resources
+                .iter()
+                .map(|entry| (entry.name.clone(), entry.amount))
+                .collect(),
+            labels: worker
+                .labels
+                .iter()
+                .map(|entry| (entry.key.clone(), entry.value.clone()))
+                .collect(),
+        }
+    }
+}
+
 fn add_workers(plan: &mut v1::RunPlan, graph: &Graph, mut workers: Vec<v1::WorkerSummary>) {
     workers.retain(|worker| !worker.draining && worker.status() != WorkerStatus::Lost);
     plan.worker_count = Some(workers.len() as u32);
-    let capacities = workers.iter().map(|worker| {
-        let amounts = worker
-            .resources
-            .iter()
-            .map(|entry| (entry.name.clone(), entry.amount));
-        let labels = worker
-            .labels
-            .iter()
-            .map(|entry| (entry.key.clone(), entry.value.clone()));
-        (
-            worker,
-            amounts.collect::<Vec<_>>(),
-            labels.collect::<Vec<_>>(),
-        )
-    });
-    let capacities: Vec<_> = capacities.collect();
+    let capacities: Vec<_> = workers.iter().map(WorkerCapacity::of).collect();
     let tasks: BTreeMap<_, _> = graph.steps().collect();
     for step in &mut plan.steps {
         let Some(task) = tasks.get(&to_dot_path(&step.path)) else {
             continue;
         };
         let requirements = task.requirements();
-        for (worker, amounts, labels) in &capacities {
+        for WorkerCapacity {
+            worker,
+            amounts,
+            labels,
+        } in &capacities
+        {
             if task.resources.cpu_millis <= worker.cpu_millis && requirements.fits(amounts, labels)
             {
                 step.eligible_worker_count += 1;

@@ -26,7 +26,7 @@ pub fn of_step(
 /// Makes the steps of a submission rebuild the managed environments of an archived run from their
 /// locks. A step whose `python` has changed since is left alone.
 pub fn pin(blobs: &dyn BlobSource, archive: &Archive, next: &mut Submission) -> Result<(), Error> {
-    let graph = graph::decode(&next.graph).map_err(|error| {
+    let mut graph = graph::decode(&next.graph).map_err(|error| {
         Error::new(
             Code::Damaged,
             format!("cannot read the graph of {}: {error}", next.run),
@@ -41,7 +41,6 @@ pub fn pin(blobs: &dyn BlobSource, archive: &Archive, next: &mut Submission) -> 
     }
 
     let pins = recorded_pins(blobs, archive, &graph)?;
-    let mut graph = graph;
     for (task, pin) in graph.tasks.iter_mut().zip(pins) {
         if let Some((python, pin)) = task.environment.python.as_mut().zip(pin) {
             python.pin = Some(pin);
@@ -51,8 +50,8 @@ pub fn pin(blobs: &dyn BlobSource, archive: &Archive, next: &mut Submission) -> 
     Ok(())
 }
 
-/// For each task of a graph, the versions with which it last ran. A task that never ran gets those
-/// of another with the same `python`.
+/// For each task of a graph, the versions with which it last ran. A task that never ran gets the
+/// versions of another task with the same `python`.
 fn recorded_pins(
     blobs: &dyn BlobSource,
     archive: &Archive,
@@ -91,9 +90,9 @@ fn recorded_pins(
     })?;
     let pin_of = |task: &Task| {
         let own = by_task.get(task).map(|(_, blob)| blob);
-        by_blob
-            .get(own.or(by_definition.get(&definition(task)?))?)?
-            .clone()
+        let shared = by_definition.get(&definition(task)?);
+        let blob = own.or(shared)?;
+        by_blob.get(blob)?.clone()
     };
     Ok(graph.tasks.iter().map(pin_of).collect())
 }

@@ -6,7 +6,8 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{
-    FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, SuccessMark, display, unfold,
+    AttemptRecord, FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, SuccessMark,
+    display, unfold,
 };
 
 /// Failed steps explained for a whole run.
@@ -96,34 +97,36 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
         }
     };
 
-    let details = node.attempts.iter().map(|attempt| {
-        let number = attempt.number;
-        let status = display::attempt_status_label(attempt.status);
-        let reason = attempt.reason.map(display::exit_reason).unwrap_or_default();
-        let mut detail = format!("attempt {number} on {}: {status}", attempt.worker);
-        if !reason.is_empty() {
-            detail += &format!(" ({reason})");
-        }
-        if let Some(took) = display::format_attempt_duration(attempt.status, attempt.duration) {
-            detail += &format!(" after {took}");
-        }
-        detail
-    });
-    let item = match item {
-        Some(item) if node.status == NodeStatus::Failed && !item.label.is_empty() => {
-            Some(format!("item value: {}", item.label))
-        }
-        _ => None,
-    };
-    let cache = CacheStatus::find(&node.outputs)
-        .into_iter()
-        .flat_map(|status| {
-            let (summary, reasons) = status.explain();
-            std::iter::once(summary).chain(reasons.into_iter().map(|reason| format!("  {reason}")))
-        });
-    let details = item.into_iter().chain(details).chain(cache).collect();
+    let mut details = Vec::new();
+    if let Some(item) = item
+        && node.status == NodeStatus::Failed
+        && !item.label.is_empty()
+    {
+        details.push(format!("item value: {}", item.label));
+    }
+    details.extend(node.attempts.iter().map(describe_attempt));
+    if let Some(cache) = CacheStatus::find(&node.outputs) {
+        let (summary, reasons) = cache.explain();
+        details.push(summary);
+        details.extend(reasons.into_iter().map(|reason| format!("  {reason}")));
+    }
+
     Explanation {
         details,
         ..Explanation::new(node.path.clone(), message)
     }
+}
+
+fn describe_attempt(attempt: &AttemptRecord) -> String {
+    let number = attempt.number;
+    let status = display::attempt_status_label(attempt.status);
+    let reason = attempt.reason.map(display::exit_reason).unwrap_or_default();
+    let mut detail = format!("attempt {number} on {}: {status}", attempt.worker);
+    if !reason.is_empty() {
+        detail += &format!(" ({reason})");
+    }
+    if let Some(took) = display::format_attempt_duration(attempt.status, attempt.duration) {
+        detail += &format!(" after {took}");
+    }
+    detail
 }

@@ -14,7 +14,7 @@ use dagmar_storage::REUPLOAD_AFTER;
 use dagmar_storage::references::{BlobUse, References};
 
 use crate::archive::Archive;
-use crate::history::{IndexedHistory, UnreadableArchive};
+use crate::history::{IndexedHistory, RunHistory};
 use crate::{RunBackend, blobs};
 
 /// Blobs that are deleted at a time, while submissions wait.
@@ -27,20 +27,22 @@ pub(crate) fn collect(
     // A default of zero would delete the uploads of runs that are about to be submitted.
     let grace = request
         .grace_period
-        .filter(|period| period.seconds >= 0 && period.nanos >= 0);
-    let grace = grace.ok_or_else(|| Error::new(Code::Usage, "a grace period is required"))?;
+        .filter(|period| period.seconds >= 0 && period.nanos >= 0)
+        .ok_or_else(|| Error::new(Code::Usage, "a grace period is required"))?;
     backend.prepare_deletion()?;
     let now = clock::wall();
 
-    // A submission that has used its blobs before now must be among the runs.
+    // Wait for the submissions in progress by taking their lock once. Otherwise a run that has
+    // uploaded its blobs could be missing from `runs`, and the blobs would look like garbage.
     backend.block_submissions(&mut |_| Ok(()))?;
     let runs = backend.live_outlines()?;
     if let Some(damage) = unreadable_runs(backend)?.into_iter().next() {
         return Err(unreadable_error(damage));
     }
 
-    // A live run references a blob only after the step that stored it has ended. A step that reuses
-    // a pack of another run renews it, like a blob that it stores again.
+    // A live run references a blob only after the step that stored it has ended, so every blob that
+    // was used since the oldest live run was submitted must stay. Reusing a pack of another run
+    // counts as a use.
     let needed_since = minus(now, span(&grace)).min(oldest_live_submission(&runs).unwrap_or(now));
     let extra_grace = if backend.has_shared_store() && needed_since < now {
         Span::from(REUPLOAD_AFTER)
@@ -52,7 +54,7 @@ pub(crate) fn collect(
     let old = backend.blobs_older_than(clock::system(cutoff))?;
     let mut garbage = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
 
-    // Only another coordinator may know which checkpoint of a step is the current one.
+    // Keep all checkpoints: this coordinator may not know which of a step's checkpoints is current.
     if !garbage.is_empty() {
         let mut mark = |used: BlobUse| {
             for blob in used.candidates() {
@@ -60,10 +62,9 @@ pub(crate) fn collect(
             }
         };
         let mut references = References::new(backend, &mut mark);
-        backend
-            .all_checkpoints()?
-            .into_iter()
-            .try_for_each(|checkpoint| references.tree(checkpoint))?;
+        for checkpoint in backend.all_checkpoints()? {
+            references.tree(checkpoint)?;
+        }
     }
 
     let garbage = Vec::from_iter(garbage);
@@ -108,12 +109,12 @@ pub fn sweep(
     let mut deleted = Vec::new();
     for batch in garbage.chunks(BATCH_BLOBS) {
         backend.block_submissions(&mut |_| {
-            backend
-                .delete_unused(batch, cutoff)
-                .map(|unused| deleted.extend(unused))
+            deleted.extend(backend.delete_unused(batch, cutoff)?);
+            Ok(())
         })?;
     }
-    backend.finish_collection(&deleted).map(|()| deleted)
+    backend.finish_collection(&deleted)?;
+    Ok(deleted)
 }
 
 /// The candidates that nothing references, apart from the `removed` runs. Fails if any other
@@ -127,69 +128,99 @@ pub fn unreferenced(
         return Ok(candidates);
     }
 
-    // Live runs first, so that one that ends in between is found twice rather than missed.
+    // Live runs first, so that a run that ends in between is found twice rather than missed.
     let live = backend.live_outlines()?;
     let history = backend.history()?;
-    let candidates = RefCell::new(candidates);
     let IndexedHistory { index, unreadable } = history.indexed()?;
-    let is_removed = |archive: &UnreadableArchive| {
-        archive
-            .run
-            .as_ref()
-            .is_some_and(|run| removed.contains(run))
-    };
-    if let Some(archive) = unreadable.into_iter().find(|archive| !is_removed(archive)) {
-        return Err(unreadable_error(archive.message));
+    for archive in unreadable {
+        let is_removed = archive.run.is_some_and(|run| removed.contains(&run));
+        if !is_removed {
+            return Err(unreadable_error(archive.message));
+        }
     }
 
-    let mut mark = |used: BlobUse| {
-        for blob in used.candidates() {
-            candidates.borrow_mut().remove(&blob);
-        }
-    };
-
-    // One for all runs, which share most of their listings.
+    let unmarked = UnmarkedBlobs(RefCell::new(candidates));
+    let mut mark = |used: BlobUse| unmarked.mark(used.candidates());
+    // Runs share most of their listings, and a single `References` reads each listing only once.
     let mut references = References::new(backend, &mut mark);
     references.collect_hash_only();
-    let keep = |blobs: HashSet<Digest>| {
-        for blob in blobs.iter() {
-            candidates.borrow_mut().remove(blob);
-        }
-    };
 
-    let live = live.into_iter().map(|run| (Ok(run.run_id), true));
-    for (run, is_live) in live.chain(index.all_ids().map(|run| (run, false))) {
+    let live_runs = live.into_iter().map(|run| Ok(RootRun::Live(run.run_id)));
+    let archived_runs = index.all_ids().map(|run| run.map(RootRun::Archived));
+    for run in live_runs.chain(archived_runs) {
         let run = run?;
-        if candidates.borrow().is_empty() {
+        if unmarked.is_empty() {
             return Ok(HashSet::new());
         }
-        if removed.contains(&run) {
+        if removed.contains(run.id()) {
             continue;
         }
 
-        let mut follow = || {
-            if is_live {
-                let current = backend.with_run(&run, |access| access.run_log(&run))?;
-                return blobs::follow_run(&mut references, current);
-            }
-            let archives = Archive::all_generations(&*history, &run)?;
-            archives
-                .iter()
-                .try_for_each(|archive| blobs::follow_run(&mut references, archive.run_log()?))
-        };
-
-        // A run that another process has removed in the meantime needs nothing.
-        if let Err(error) = follow()
-            && backend.contains(&run)?
+        // An error is harmless if another process has removed the run in the meantime.
+        if let Err(error) = run.follow(backend, &*history, &mut references)
+            && backend.contains(run.id())?
         {
             return Err(error);
         }
-        keep(references.take_hash_only());
+        unmarked.mark(references.take_hash_only());
     }
 
     backend.follow_roots(removed, &mut references)?;
-    keep(references.take_hash_only());
-    Ok(candidates.take())
+    unmarked.mark(references.take_hash_only());
+    Ok(unmarked.take())
+}
+
+/// The blobs to which no reference has been found yet. The scan and its callback share the set.
+struct UnmarkedBlobs(RefCell<HashSet<Digest>>);
+
+impl UnmarkedBlobs {
+    fn mark(&self, referenced: impl IntoIterator<Item = Digest>) {
+        for blob in referenced {
+            self.0.borrow_mut().remove(&blob);
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+
+    fn take(&self) -> HashSet<Digest> {
+        self.0.take()
+    }
+}
+
+/// A run whose references keep blobs alive.
+enum RootRun {
+    Live(RunId),
+    Archived(RunId),
+}
+
+impl RootRun {
+    fn id(&self) -> &RunId {
+        match self {
+            RootRun::Live(run) | RootRun::Archived(run) => run,
+        }
+    }
+
+    fn follow(
+        &self,
+        backend: &impl RunBackend,
+        history: &dyn RunHistory,
+        references: &mut References<'_>,
+    ) -> Result<(), Error> {
+        match self {
+            RootRun::Live(run) => {
+                let run_log = backend.with_run(run, |access| access.run_log(run))?;
+                blobs::follow_run(references, run_log)
+            }
+            RootRun::Archived(run) => {
+                for archive in Archive::all_generations(history, run)? {
+                    blobs::follow_run(references, archive.run_log()?)?;
+                }
+                Ok(())
+            }
+        }
+    }
 }
 
 /// When the oldest run that has not ended was submitted.

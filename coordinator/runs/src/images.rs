@@ -65,9 +65,11 @@ pub fn pinned_graph(run_log: RunLog, only_step: Option<&str>) -> Result<Graph, E
         .map(|task| last.get(task).cloned())
         .collect();
     for (task, digest) in graph.tasks.iter_mut().zip(digests) {
-        task.environment
-            .env
-            .extend(digest.map(|(_, digest)| (PINNED_IMAGE_VARIABLE.to_owned(), digest)));
+        if let Some((_, digest)) = digest {
+            task.environment
+                .env
+                .push((PINNED_IMAGE_VARIABLE.to_owned(), digest));
+        }
         task.environment.env.sort();
     }
     Ok(graph)

@@ -156,7 +156,9 @@ impl ItemCollector<'_> {
     }
 
     fn finish_item(&mut self) {
-        self.table.extend(self.item.take());
+        if let Some(item) = self.item.take() {
+            self.table.add(item);
+        }
     }
 }
 
@@ -166,8 +168,8 @@ struct Item {
     times: TimeRange,
     arguments: BTreeMap<String, String>,
     metrics: BTreeMap<String, String>,
-    /// The path of the last step, and the number of steps.
-    steps: Option<(Arc<str>, u64)>,
+    last_step: Option<Arc<str>>,
+    step_count: u64,
     /// The path and the error of the first failed step.
     failure: Option<(Arc<str>, String)>,
     /// None until it has a task that was not skipped.
@@ -181,7 +183,8 @@ impl Item {
             times: TimeRange::default(),
             arguments: BTreeMap::new(),
             metrics: BTreeMap::new(),
-            steps: None,
+            last_step: None,
+            step_count: 0,
             failure: None,
             is_cached: None,
         }
@@ -189,8 +192,8 @@ impl Item {
 
     fn add_step(&mut self, node: &NodeRecord, run: &RunRecord) {
         self.times.include(TimeRange::of(node, run));
-        let count = self.steps.as_ref().map_or(0, |(_, count)| *count);
-        self.steps = Some((node.path.clone(), count + 1));
+        self.last_step = Some(node.path.clone());
+        self.step_count += 1;
 
         // A failed step explains the failure of the composite around it.
         if node.status == NodeStatus::Failed
@@ -221,9 +224,11 @@ impl Item {
 
     fn into_message(self, arguments: &[String], metrics: &[String]) -> v1::Item {
         let duration = self.duration().map(duration);
-        let only_step = self.steps.filter(|(_, count)| *count == 1);
-        let only_step = only_step.map(|(path, _)| (path, String::new()));
-        let (step, error) = self.failure.or(only_step).unwrap_or_default();
+        let (step, error) = match (self.failure, self.last_step) {
+            (Some(failure), _) => failure,
+            (None, Some(step)) if self.step_count == 1 => (step, String::new()),
+            (None, _) => Default::default(),
+        };
         v1::Item {
             path: format_step_path(&self.frame.path),
             label: self.frame.label.to_string(),
@@ -357,12 +362,14 @@ impl<'a> Table<'a> {
         })
     }
 
-    fn extend(&mut self, item: Option<Item>) {
-        let Some(item) = item else { return };
+    fn add(&mut self, item: Item) {
         for (name, json) in &item.arguments {
             match self.arguments.get_mut(name) {
-                Some(common) => drop(common.take_if(|common| *common != *json)),
-                None => drop(self.arguments.insert(name.clone(), Some(json.clone()))),
+                Some(Some(common)) if common == json => {}
+                Some(common) => *common = None,
+                None => {
+                    self.arguments.insert(name.clone(), Some(json.clone()));
+                }
             }
         }
 

@@ -42,7 +42,8 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
     Ok(page)
 }
 
-/// A run that cannot be read has none: it must not keep the others from being listed.
+/// The initial parameters of a run. Empty if the run cannot be read, so that it does not keep other
+/// runs from being listed.
 fn parameters(
     backend: &impl RunBackend,
     history: &dyn RunHistory,

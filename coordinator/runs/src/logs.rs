@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crossbeam_channel::{Receiver, bounded};
+use crossbeam_channel::{Receiver, Sender, bounded};
 use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
@@ -107,53 +107,47 @@ pub fn stream_stored(
 ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
     let (fragments, receiver) = bounded(FRAGMENTS_MAX);
     let failures = fragments.clone();
-    let send_all = move || {
-        let mut first_error = None;
-        let mut has_reader = true;
-        for entry in entries {
-            if !has_reader {
-                return Ok(());
-            }
-            let sent = entry.and_then(|entry| {
-                unfold(entry, &mut |entry| {
-                    let RunLogEntry::Node(node) = entry else {
-                        return Ok(());
-                    };
-                    for attempt in selected_attempts(&query, &node) {
-                        let mut send = |fragment| fragments.send(Ok(fragment)).is_ok();
-                        // Damaged output of one step must not hide that of the others.
-                        match send_attempt(
-                            &*logs,
-                            &query,
-                            &node.path,
-                            attempt,
-                            query.offset,
-                            &mut send,
-                        ) {
-                            Ok(is_connected) => has_reader &= is_connected,
-                            Err(error) => {
-                                first_error.get_or_insert(error);
-                            }
-                        }
-                    }
-                    Ok(())
-                })
-            });
-            if let Err(error) = sent {
-                first_error = Some(error);
-                break;
-            }
-        }
-        first_error.map_or(Ok(()), Err)
-    };
-
     spawn_thread("logs", move || {
-        if let Err(error) = isolated(send_all) {
+        if let Err(error) = isolated(move || send_stored(entries, &*logs, &query, &fragments)) {
             // The reader may have gone away.
             let _ = failures.send(Err(error));
         }
     })?;
     Ok(receiver)
+}
+
+fn send_stored(
+    entries: RunLogEntries,
+    logs: &dyn LogReader,
+    query: &LogQuery,
+    fragments: &Sender<Result<LogFragment, Error>>,
+) -> Result<(), Error> {
+    let mut send = |fragment| fragments.send(Ok(fragment)).is_ok();
+    let mut first_error = None;
+    let mut has_reader = true;
+
+    for entry in entries {
+        if !has_reader {
+            return Ok(());
+        }
+        unfold::<Error>(entry?, &mut |entry| {
+            let RunLogEntry::Node(node) = entry else {
+                return Ok(());
+            };
+            for attempt in selected_attempts(query, &node) {
+                match send_attempt(logs, query, &node.path, attempt, query.offset, &mut send) {
+                    Ok(is_connected) => has_reader &= is_connected,
+                    // Continue, so that one damaged log does not hide the output of other steps.
+                    Err(error) => {
+                        first_error.get_or_insert(error);
+                    }
+                }
+            }
+            Ok(())
+        })?;
+    }
+
+    first_error.map_or(Ok(()), Err)
 }
 
 /// The attempts of a node that a query selects.
@@ -194,7 +188,11 @@ pub fn send_attempt(
     let mut omitted = 0;
     logs.read(&location, &mut |text| {
         if text.stream == LogStream::Metrics {
-            is_connected = !query.include_metrics || send(fragment(path, attempt, text.to_vec()));
+            is_connected = if query.include_metrics {
+                send(fragment(path, attempt, text.to_vec()))
+            } else {
+                true
+            };
             return is_connected;
         }
         omitted += text.omitted_bytes;

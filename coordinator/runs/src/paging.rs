@@ -24,7 +24,8 @@ pub fn page(
     // One more than fits, to know whether another page follows.
     let mut ended = index.scan(query, before.as_ref(), limit.saturating_add(1))?;
 
-    // A run is in both while it is retried, and for a moment after it is archived.
+    // A run is both live and in the index while it is retried, and for a moment after it is
+    // archived.
     let live_ids: HashSet<RunId> = live.iter().map(|run| run.run_id.clone()).collect();
     ended.runs.retain(|run| !live_ids.contains(&run.run_id));
     live.retain(|run| {
@@ -36,14 +37,18 @@ pub fn page(
     let mut candidates = [live, ended.runs].concat();
     candidates.sort_by_cached_key(|run| Reverse(SortKey::of(run)));
     let mut matching = candidates.into_iter().filter(|run| {
+        // The index has already filtered the ended runs by their parameters.
         query.parameters.is_empty() || !live_ids.contains(&run.run_id) || has_parameters(run)
     });
     let runs: Vec<RunSummary> = matching.by_ref().take(limit).collect();
-    let last = matching
-        .next()
-        .and(runs.last().map(SortKey::of))
-        .or(ended.stopped_at);
-    let token = last.map(|SortKey(time, run)| format!("{}:{run}", time.0));
+    let has_more = matching.next().is_some();
+    let continue_after = if has_more {
+        runs.last().map(SortKey::of)
+    } else {
+        // The scan may have stopped early, with matching runs still to come.
+        ended.stopped_at
+    };
+    let token = continue_after.map(|key| format!("{}:{}", key.submitted_at.0, key.run_id));
     Ok(RunPage {
         runs,
         next_page_token: token.unwrap_or_default(),
@@ -55,16 +60,16 @@ fn parse_token(text: &str) -> Result<Option<SortKey>, Error> {
     if text.is_empty() {
         return Ok(None);
     }
-    let key = text
-        .split_once(':')
-        .and_then(|(time, run)| Some(SortKey(WallTime(time.parse().ok()?), RunId::new(run))));
-    let invalid = || {
-        Error::new(
-            Code::Usage,
-            format!("invalid page token \"{}\"", sanitize(text)),
-        )
-    };
-    key.ok_or_else(invalid).map(Some)
+    if let Some((time, run)) = text.split_once(':')
+        && let Ok(micros) = time.parse()
+    {
+        return Ok(Some(SortKey {
+            submitted_at: WallTime(micros),
+            run_id: RunId::new(run),
+        }));
+    }
+    let message = format!("invalid page token \"{}\"", sanitize(text));
+    Err(Error::new(Code::Usage, message))
 }
 
 #[cfg(test)]

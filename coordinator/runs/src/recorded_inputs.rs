@@ -206,26 +206,20 @@ pub(crate) fn given_values(
         .last()
         .into_iter()
         .flat_map(|attempt| &attempt.parameters);
-    let given = |(name, value): &(Arc<str>, Value)| {
+    let mut given = BTreeMap::new();
+    for (name, value) in initial.iter().chain(recorded) {
+        if !OutputKind::Parameter.matches(name) {
+            continue;
+        }
         let source = match task.and_then(|task| task.argument(name)) {
-            Some(StepArgument::Value { .. }) => return None,
+            Some(StepArgument::Value { .. }) => continue,
             Some(StepArgument::Parameter { from, .. }) => from.as_str().into(),
             None => name.clone(),
         };
-        Some((
-            name.clone(),
-            GivenValue {
-                source,
-                value: value.clone(),
-            },
-        ))
-    };
-
-    let parameters = initial
-        .iter()
-        .chain(recorded)
-        .filter(|(key, _)| OutputKind::Parameter.matches(key));
-    parameters.filter_map(given).collect()
+        let value = value.clone();
+        given.insert(name.clone(), GivenValue { source, value });
+    }
+    given
 }
 
 pub(crate) fn initial_value<'r>(record: &'r RunRecord, name: &str) -> Option<&'r Value> {

@@ -38,8 +38,9 @@ pub(crate) fn remove(
         }
     };
 
-    runs.iter()
-        .try_for_each(|run| backend.await_archive(run).map(drop))?;
+    for run in &runs {
+        backend.await_archive(run)?;
+    }
     let run_ids = runs.iter().map(RunId::to_string).collect();
     let mut response = v1::RemoveRunsResponse {
         run_ids,
@@ -91,10 +92,10 @@ fn add_footprint(
     footprint: &mut RunFootprint,
 ) -> Result<(), Error> {
     footprint.add_trees(backend.checkpoints_of(run)?, backend)?;
-    let archives = Archive::all_generations(history, run)?;
-    archives
-        .iter()
-        .try_for_each(|archive| footprint.add(archive.run_log()?, archive.entries(), backend))
+    for archive in Archive::all_generations(history, run)? {
+        footprint.add(archive.run_log()?, archive.entries(), backend)?;
+    }
+    Ok(())
 }
 
 /// Deletes the candidates that no other run references or is about to reference. Returns the number
@@ -115,7 +116,8 @@ fn delete_blobs_of(
 
         // Read before the scan: a run that has ended by now has recorded all of its blobs.
         let live_since = oldest_live_submission(&backend.live_outlines()?);
-        // A worker that finds a blob in a shared store relies on it without telling anybody.
+        // A worker that finds a blob in a shared store relies on it without recording the use, so
+        // no blob can be deleted while a run is live.
         if live_since.is_some() && backend.has_shared_store() {
             break;
         }
@@ -127,7 +129,11 @@ fn delete_blobs_of(
                 is_stale = count != submissions;
                 if !is_stale {
                     let unused = backend.delete_unused(batch, live_since.unwrap_or(now))?;
-                    deleted.extend(unused.into_iter().filter(|blob| candidates.remove(blob)));
+                    for blob in unused {
+                        if candidates.remove(&blob) {
+                            deleted.push(blob);
+                        }
+                    }
                 }
                 Ok(())
             })?;
@@ -176,10 +182,10 @@ fn select(
     newest_first.sort_by(|a, b| b.key.cmp(&a.key));
     let fitting = policy
         .keep_bytes
-        .map(|bytes| count_fitting(backend, &newest_first, bytes));
-    let fitting = fitting.transpose()?;
+        .map(|bytes| count_fitting(backend, &newest_first, bytes))
+        .transpose()?;
     if let (Some(0), None, Some(newest)) = (fitting, policy.keep_count, newest_first.first()) {
-        let run = &newest.key.1;
+        let run = &newest.key.run_id;
         let message =
             format!("nothing was removed: the newest run, {run}, is larger than --keep-size");
         return Err(Error::new(Code::Usage, message)
@@ -197,7 +203,7 @@ fn select(
         .into_iter()
         .skip(fitting.max(keep).unwrap_or(0))
         .filter(is_old);
-    Ok(selected.map(|run| run.key.1).collect())
+    Ok(selected.map(|run| run.key.run_id).collect())
 }
 
 /// What a policy needs to know of a run. A history can have millions.
@@ -225,7 +231,7 @@ fn count_fitting(
     let history = backend.history()?;
     let mut counted = HashSet::new();
     let mut bytes = 0;
-    for (index, run) in runs.iter().map(|run| &run.key.1).enumerate() {
+    for (index, run) in runs.iter().map(|run| &run.key.run_id).enumerate() {
         if !backend.await_archive(run)? {
             continue;
         }

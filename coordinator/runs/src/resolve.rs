@@ -41,7 +41,11 @@ fn candidates(backend: &impl RunBackend, reference: &str) -> Result<Vec<RunSumma
         if !matching.is_empty() {
             return Ok(matching);
         }
-        let statuses = Vec::from_iter((reference == "@failed").then_some(RunStatus::Failed));
+        let statuses = if reference == "@failed" {
+            vec![RunStatus::Failed]
+        } else {
+            Vec::new()
+        };
         let query = ListRunsQuery {
             statuses,
             ..ListRunsQuery::default()
@@ -81,52 +85,53 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
     let matches: Vec<&RunSummary> = by_prefix.collect();
     match matches.as_slice() {
         [run] => Ok(run.run_id.clone()),
-        [] => {
-            let error = Error::new(
-                Code::NotFound,
-                format!("run \"{}\" not found", sanitize(name)),
-            );
-            if matches!(name, "latest" | "failed") {
-                return Err(error
-                    .with_detail(format!("did you mean @{name}?"))
-                    .with_help(
-                        "@latest for the newest run, or @failed for the newest failed run",
-                    ));
-            }
-
-            let similar = runs
-                .iter()
-                .map(|run| run.run_id.as_str())
-                .filter_map(|run| {
-                    let distance = strsim::damerau_levenshtein(run, name);
-                    (distance <= 1 + name.len() / 4).then_some((distance, run))
-                });
-            Err(match similar.min() {
-                Some((_, run)) => error.with_detail(format!("did you mean {run}?")),
-                None => error,
-            }
-            .with_help("dagmar ls --all"))
-        }
-        candidates => {
-            let names: Vec<&str> = candidates
-                .iter()
-                .take(LISTED_MATCHES_MAX)
-                .map(|run| run.run_id.as_str())
-                .collect();
-            let more = if candidates.len() > LISTED_MATCHES_MAX {
-                ", …"
-            } else {
-                ""
-            };
-
-            let count = match candidates.len() {
-                CANDIDATES_MAX.. => format!("at least {CANDIDATES_MAX}"),
-                count => count.to_string(),
-            };
-            let message = format!("{name:?} matches {count} runs: {}{more}", names.join(", "));
-            Err(Error::new(Code::Ambiguous, message).with_help("use a longer prefix, or @latest"))
-        }
+        [] => Err(not_found_error(name, runs)),
+        candidates => Err(ambiguous_error(name, candidates)),
     }
+}
+
+fn not_found_error(name: &str, runs: &[RunSummary]) -> Error {
+    let mut error = Error::new(
+        Code::NotFound,
+        format!("run \"{}\" not found", sanitize(name)),
+    );
+    if matches!(name, "latest" | "failed") {
+        return error
+            .with_detail(format!("did you mean @{name}?"))
+            .with_help("@latest for the newest run, or @failed for the newest failed run");
+    }
+
+    let similar = runs
+        .iter()
+        .map(|run| run.run_id.as_str())
+        .filter_map(|run| {
+            let distance = strsim::damerau_levenshtein(run, name);
+            (distance <= 1 + name.len() / 4).then_some((distance, run))
+        });
+    if let Some((_, run)) = similar.min() {
+        error = error.with_detail(format!("did you mean {run}?"));
+    }
+    error.with_help("dagmar ls --all")
+}
+
+fn ambiguous_error(name: &str, candidates: &[&RunSummary]) -> Error {
+    let names: Vec<&str> = candidates
+        .iter()
+        .take(LISTED_MATCHES_MAX)
+        .map(|run| run.run_id.as_str())
+        .collect();
+    let more = if candidates.len() > LISTED_MATCHES_MAX {
+        ", …"
+    } else {
+        ""
+    };
+
+    let count = match candidates.len() {
+        CANDIDATES_MAX.. => format!("at least {CANDIDATES_MAX}"),
+        count => count.to_string(),
+    };
+    let message = format!("{name:?} matches {count} runs: {}{more}", names.join(", "));
+    Error::new(Code::Ambiguous, message).with_help("use a longer prefix, or @latest")
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::steps::for_each_step;
 
 /// The data that a backend keeps about runs besides their archives, and how it is deleted.
 pub trait Retention {
-    /// The sizes of those of the blobs that exist.
+    /// The sizes of blobs. Missing blobs are left out.
     fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error>;
 
     /// Brings the archives up to date. Called first by every removal and collection.
@@ -104,7 +104,8 @@ impl RunFootprint {
         self.period = Some((first.min(start), last.max(end)));
         let mut hash_only = Vec::new();
         self.add_blobs(backend, |references| {
-            // Only an import stores such files, and each of them would cost a request.
+            // Files that are recorded by hash have blobs only after an import. Do not look for them
+            // in a shared store, where each would cost a request.
             if !backend.has_shared_store() {
                 references.collect_hash_only();
             }
@@ -134,7 +135,10 @@ impl RunFootprint {
         backend: &(impl BlobSource + Retention),
     ) -> Result<(), Error> {
         self.add_blobs(backend, |references| {
-            roots.into_iter().try_for_each(|root| references.tree(root))
+            for root in roots {
+                references.tree(root)?;
+            }
+            Ok(())
         })
     }
 

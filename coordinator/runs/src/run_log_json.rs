@@ -56,7 +56,10 @@ pub(crate) fn stream(
         let read_metrics = || runs.metrics(&series);
         let result = isolated(|| write(&mut out, run_log, filter, &runs.0, &read_metrics));
         // The last chunk is withheld after an error, so that the document is never well-formed.
-        let last = result.map(|()| out.take_text());
+        let last = match result {
+            Ok(()) => Ok(out.take_text()),
+            Err(error) => Err(error),
+        };
         let _ = out.sender.send(last);
     })?;
     Ok(Box::new(receiver.into_iter()))
@@ -86,8 +89,9 @@ fn write(
     };
     let lister = StoreLister::new(store);
     let read_environment = |blob| store.read_environment(blob).ok().flatten();
-    let writer = RunLogWriter::begin(out, header, &lister).map_err(to_error)?;
-    let mut writer = writer.with_environments(&read_environment);
+    let mut writer = RunLogWriter::begin(out, header, &lister)
+        .map_err(to_error)?
+        .with_environments(&read_environment);
     let mut series = None;
     for entry in run_log.entries {
         filter.apply(entry?, &mut |mut entry| {

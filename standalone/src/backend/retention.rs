@@ -64,17 +64,18 @@ impl StandaloneBackend {
     }
 
     fn existing_catalog(&self) -> Result<Option<&BlobStore>, Error> {
-        self.project
-            .catalog()
-            .is_dir()
-            .then(|| self.catalog())
-            .transpose()
+        if !self.project.catalog().is_dir() {
+            return Ok(None);
+        }
+        self.catalog().map(Some)
     }
 }
 
 fn lock_catalog(store: &BlobStore, lock: fn(&File) -> io::Result<()>) -> Result<File, Error> {
-    let locked = File::open(store.root()).and_then(|file| lock(&file).map(|()| file));
-    locked.map_err(|error| Error::storage("lock", store.root(), &error))
+    let to_error = |error| Error::storage("lock", store.root(), &error);
+    let file = File::open(store.root()).map_err(to_error)?;
+    lock(&file).map_err(to_error)?;
+    Ok(file)
 }
 
 impl BlobSource for StandaloneBackend {
@@ -129,12 +130,11 @@ impl Retention for StandaloneBackend {
     }
 
     fn all_checkpoints(&self) -> Result<Vec<Digest>, Error> {
-        let runs = live_directory::runs_with_checkpoints(&self.project);
-        Ok(runs
-            .iter()
-            .map(|run| self.checkpoints_of(run))
-            .collect::<Result<Vec<_>, _>>()?
-            .concat())
+        let mut listings = Vec::new();
+        for run in live_directory::runs_with_checkpoints(&self.project) {
+            listings.extend(self.checkpoints_of(&run)?);
+        }
+        Ok(listings)
     }
 
     fn follow_roots(
@@ -177,7 +177,8 @@ impl Retention for StandaloneBackend {
                 .is_some_and(|at| at < clock::system(time))
         };
         let unused: Vec<Digest> = blobs.iter().copied().filter(is_unused).collect();
-        store.remove(&unused).map(|()| unused)
+        store.remove(&unused)?;
+        Ok(unused)
     }
 
     fn block_submissions(
@@ -204,7 +205,8 @@ impl Retention for StandaloneBackend {
         };
         footprint.blobs.retain(|blob| store.contains(*blob));
 
-        // A directory has no background thread for garbage collection.
+        // A directory has no background thread for garbage collection, so each removal also
+        // considers all old blobs.
         footprint
             .blobs
             .extend(store.older_than(SystemTime::now() - BLOB_RETENTION)?);

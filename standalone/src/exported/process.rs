@@ -78,7 +78,8 @@ impl ExportedProcess {
             }),
             Err(error) => {
                 drop(engine);
-                live.remove().and(Err(error))
+                live.remove()?;
+                Err(error)
             }
         }
     }

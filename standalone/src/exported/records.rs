@@ -101,11 +101,13 @@ impl StepRecord {
 impl StepRecords {
     pub fn fetch(store: &ExportStore, run: &RunId) -> Result<StepRecords, Error> {
         let names = store.list(&steps_prefix(run))?;
-        let markers = names.iter().filter_map(|name| {
-            let (record, log) = name.split_once('-')?;
-            Some((Digest::from_hex(record)?, Digest::from_hex(log)))
-        });
-        let markers: Vec<_> = markers.collect();
+        let markers: Vec<_> = names
+            .iter()
+            .filter_map(|name| {
+                let (record, log) = name.split_once('-')?;
+                Some((Digest::from_hex(record)?, Digest::from_hex(log)))
+            })
+            .collect();
         store.download(markers.iter().map(|(record, _)| *record).collect())?;
         let mut records = StepRecords::default();
         for (digest, log) in markers {
@@ -193,9 +195,12 @@ impl StepRecords {
 
     fn follow(&self, kind: OutputKind, references: &mut References<'_>) -> Result<(), Error> {
         let outputs = self.steps.values().flat_map(|step| &step.node.outputs);
-        outputs
-            .filter(|(key, _)| kind.matches(key))
-            .try_for_each(|(key, value)| references.value(key, value))
+        for (key, value) in outputs {
+            if kind.matches(key) {
+                references.value(key, value)?;
+            }
+        }
+        Ok(())
     }
 
     /// Copies the output of all steps to the log segments in `directory`, and updates the records

@@ -392,12 +392,14 @@ impl ExportedRun {
             Ok(())
         })?;
         let node = found.ok_or_else(|| no_such_step(path))?;
-        let log = node.attempts.iter().find_map(|attempt| attempt.log);
-        let log = log.map(|log| self.store.put_file(&segment_path(&directory, log.segment)));
-        Ok(StepRecord {
-            node,
-            log: log.transpose()?,
-        })
+        let log = match node.attempts.iter().find_map(|attempt| attempt.log) {
+            Some(range) => Some(
+                self.store
+                    .put_file(&segment_path(&directory, range.segment))?,
+            ),
+            None => None,
+        };
+        Ok(StepRecord { node, log })
     }
 
     fn time_left(&self) -> Option<Duration> {
@@ -426,16 +428,18 @@ impl ExportedRun {
         run_log.record.graph = Graph::hash(&self.submission.graph);
         run_log.graph = self.submission.graph.clone();
 
-        // Sinks need them. A failure is reported as their error, not the run's.
+        // Sinks need these blobs. If a download fails, the sink reports it, and the run is
+        // unaffected.
         let _ = records.download_listings(&self.store);
         if run_log.record.context.catalog_address().is_some() {
             let _ = records.download_artifacts(&self.store);
         }
         let mut completed = archiving::archive(&self.project, &process.live, run_log, None)?;
-        let notified = crate::run_sinks::notify(&self.project, &self.submission.run);
-        completed
-            .warnings
-            .extend(notified.err().map(archiving::undelivered_warning));
+        if let Err(error) = crate::run_sinks::notify(&self.project, &self.submission.run) {
+            completed
+                .warnings
+                .push(archiving::undelivered_warning(error));
+        }
         Ok(completed)
     }
 }
@@ -499,7 +503,8 @@ fn strip_limits(graph: &mut Graph) {
     }
 
     for task in &mut graph.tasks {
-        (task.placement, task.resources) = Default::default();
+        task.placement = Default::default();
+        task.resources = Default::default();
         task.mutex = None;
         task.pool = None;
         // The containers of an exported run share no cache.

@@ -59,8 +59,8 @@ impl ExportStore {
         let mut writer = self.cache.writer()?;
         writer.append(digest, bytes, true)?;
         writer.commit()?;
-        self.block_on(self.shared.upload(&self.cache, &[digest]))
-            .map(|()| digest)
+        self.block_on(self.shared.upload(&self.cache, &[digest]))?;
+        Ok(digest)
     }
 
     /// Stores a file by content hash, both locally and in the shared store.
@@ -68,8 +68,8 @@ impl ExportStore {
         let mut writer = self.cache.writer()?;
         let (digest, _) = writer.add_file(path)?;
         writer.commit()?;
-        self.block_on(self.shared.upload(&self.cache, &[digest]))
-            .map(|()| digest)
+        self.block_on(self.shared.upload(&self.cache, &[digest]))?;
+        Ok(digest)
     }
 
     /// Downloads the blobs that are not cached yet.

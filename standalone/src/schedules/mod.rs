@@ -111,14 +111,12 @@ pub fn schedule_of(
         ("catch_up", trigger.catch_up.is_some()),
         ("max_runs", settings.max_runs.is_some()),
     ];
-    for (key, _) in others
-        .into_iter()
-        .chain(limits)
-        .filter(|(_, is_used)| *is_used)
-    {
-        notices.warn(format!(
-            "`{key}` has no effect on this machine; it needs `dagmar deploy`"
-        ));
+    for (key, is_used) in others.into_iter().chain(limits) {
+        if is_used {
+            notices.warn(format!(
+                "`{key}` has no effect on this machine; it needs `dagmar deploy`"
+            ));
+        }
     }
     settings.schedule()
 }
@@ -174,24 +172,26 @@ pub fn list() -> Result<Vec<ScheduleSummary>, Error> {
         .into_iter()
         .flatten()
         .flatten();
-    let names = entries.filter_map(|entry| {
-        let name = entry.file_name().into_string().ok()?;
-        name.strip_suffix(EXTENSION).map(str::to_owned)
-    });
-    let mut names: Vec<String> = names.collect();
-    names.sort();
-    let summary = |name: String| {
-        let local = LocalSchedule::load(&name)?;
-        let pipeline = local.directory.join(&local.file);
-        let last_run = local.last_run();
-        Ok(ScheduleSummary {
-            name,
-            pipeline,
-            schedule: local.schedule()?,
-            last_run,
+    let mut names: Vec<String> = entries
+        .filter_map(|entry| {
+            let name = entry.file_name().into_string().ok()?;
+            name.strip_suffix(EXTENSION).map(str::to_owned)
         })
-    };
-    names.into_iter().map(summary).collect()
+        .collect();
+    names.sort();
+    names.into_iter().map(load_summary).collect()
+}
+
+fn load_summary(name: String) -> Result<ScheduleSummary, Error> {
+    let local = LocalSchedule::load(&name)?;
+    let pipeline = local.directory.join(&local.file);
+    let last_run = local.last_run();
+    Ok(ScheduleSummary {
+        name,
+        pipeline,
+        schedule: local.schedule()?,
+        last_run,
+    })
 }
 
 /// Removes the schedule with this name, or that of a pipeline file in `directory`. Returns its name.
@@ -219,8 +219,10 @@ pub fn remove(directory: &Path, name_or_path: &Path) -> Result<String, Error> {
 /// Names the schedule of a pipeline file; two files never share a name.
 pub fn name_for(directory: &Path, file: &Path) -> String {
     let path = directory.join(file);
-    let stem = file.file_stem().unwrap_or_default().to_string_lossy();
-    let stem: String = stem
+    let stem: String = file
+        .file_stem()
+        .unwrap_or_default()
+        .to_string_lossy()
         .chars()
         .filter(char::is_ascii_alphanumeric)
         .take(20)

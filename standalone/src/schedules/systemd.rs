@@ -24,13 +24,19 @@ pub(super) fn install(
 ) -> Result<(), Error> {
     let directory = unit_directory()?;
     fs::create_dir_all(&directory).map_err(|error| Error::storage("create", &directory, &error))?;
-    let [timer, service] = units(name).map(|unit| directory.join(unit));
-    files::replace(&service, service_text(name, local, program).as_bytes())?;
-    files::replace(&timer, timer_text(local, schedule).as_bytes())?;
+    let [timer, service] = units(name);
+    files::replace(
+        &directory.join(service),
+        service_text(name, local, program).as_bytes(),
+    )?;
+    files::replace(
+        &directory.join(&timer),
+        timer_text(local, schedule).as_bytes(),
+    )?;
     systemctl(&["daemon-reload"])?;
     // A running timer picks up new times only when it is restarted.
-    systemctl(&["enable", &units(name)[0]])?;
-    systemctl(&["restart", &units(name)[0]])
+    systemctl(&["enable", &timer])?;
+    systemctl(&["restart", &timer])
 }
 
 pub(super) fn remove(name: &str) -> Result<(), Error> {
@@ -75,8 +81,9 @@ fn description(local: &LocalSchedule) -> String {
 }
 
 fn service_text(name: &str, local: &LocalSchedule, program: &Path) -> String {
-    let program = program.display().to_string();
     let program = program
+        .display()
+        .to_string()
         .replace('\\', "\\\\")
         .replace('"', "\\\"")
         .replace('%', "%%");
@@ -90,8 +97,9 @@ fn timer_text(local: &LocalSchedule, schedule: &Schedule) -> String {
         .time_zone
         .as_ref()
         .map_or_else(String::new, |zone| format!(" {zone}"));
-    let times = schedule.cron.systemd_calendars();
-    let times: String = times
+    let times: String = schedule
+        .cron
+        .systemd_calendars()
         .iter()
         .map(|time| format!("OnCalendar={time}{zone}\n"))
         .collect();

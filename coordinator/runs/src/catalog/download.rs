@@ -160,32 +160,10 @@ fn write(
     check_listing(&mut entries)?;
     let mut report = DownloadReport::default();
     let mut target = Destination::new(into, overwrite);
-    entries.retain(|entry| {
-        let is_present = target.has(entry);
-        let Some(content) = entry.content() else {
-            return !is_present && target.admit(entry);
-        };
-        if is_present {
-            report.unchanged += 1;
-            return false;
-        }
-
-        if !content.is_available() || matches!(content.location, FileLocation::Bucket(_)) {
-            report.skipped += 1;
-            if report.skip_reason.is_none() {
-                report.skip_reason = stored_content(&describe_entry(entry)).err();
-            }
-            return false;
-        }
-
-        report.files += 1;
-        report.bytes = report.bytes.saturating_add(content.size);
-        target.admit(entry)
-    });
+    entries.retain(|entry| plan_entry(entry, &mut target, &mut report));
     target.check()?;
-    if let Some(reason) = report
-        .skip_reason
-        .take_if(|_| report.files + report.unchanged == 0)
+    if report.files + report.unchanged == 0
+        && let Some(reason) = report.skip_reason.take()
     {
         return Err(reason);
     }
@@ -207,7 +185,32 @@ fn write(
     Ok(report)
 }
 
-/// Batches are validated one by one, so a later one could write through a link of an earlier one.
+/// Counts an entry in the report, records any conflict, and returns whether to write the entry.
+fn plan_entry(entry: &Entry, target: &mut Destination, report: &mut DownloadReport) -> bool {
+    let is_present = target.has(entry);
+    let Some(content) = entry.content() else {
+        return !is_present && target.admit(entry);
+    };
+    if is_present {
+        report.unchanged += 1;
+        return false;
+    }
+
+    if !content.is_available() || matches!(content.location, FileLocation::Bucket(_)) {
+        report.skipped += 1;
+        if report.skip_reason.is_none() {
+            report.skip_reason = stored_content(&describe_entry(entry)).err();
+        }
+        return false;
+    }
+
+    report.files += 1;
+    report.bytes = report.bytes.saturating_add(content.size);
+    target.admit(entry)
+}
+
+/// Sorts and validates the whole listing. Validating each batch is not enough: a later batch could
+/// write through a link that an earlier batch has created.
 fn check_listing(entries: &mut [Entry]) -> Result<(), Error> {
     entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
     let is_valid = |index: usize| {
@@ -232,21 +235,24 @@ fn blob_of(entry: &Entry) -> Option<Digest> {
     entry.content()?.blob()
 }
 
+/// The bytes that are downloaded for an entry: its whole pack, if it is in a pack.
+fn blob_size(entry: &Entry) -> u64 {
+    let Some(content) = entry.content() else {
+        return 0;
+    };
+    match &content.location {
+        FileLocation::Packed { pack, .. } => pack.size.into(),
+        _ => content.size,
+    }
+}
+
 fn batch_length(entries: &[Entry]) -> usize {
     let mut length = 0;
     let mut bytes = 0_u64;
-    for files in entries
-        .chunk_by(|a, b| blob_of(a) == blob_of(b))
-        .take(BATCH_BLOBS_MAX)
-    {
+    let by_blob = entries.chunk_by(|a, b| blob_of(a) == blob_of(b));
+    for files in by_blob.take(BATCH_BLOBS_MAX) {
         length += files.len();
-        bytes = bytes.saturating_add(files[0].content().map_or(
-            0,
-            |content| match &content.location {
-                FileLocation::Packed { pack, .. } => pack.size.into(),
-                _ => content.size,
-            },
-        ));
+        bytes = bytes.saturating_add(blob_size(&files[0]));
         if bytes >= BATCH_BYTES_MAX {
             break;
         }
@@ -323,8 +329,11 @@ impl Destination {
         if found.is_dir() {
             return Some("a directory has this name");
         }
-        self.has_differing_file |= !self.overwrite;
-        (!self.overwrite).then_some("the existing file differs")
+        if self.overwrite {
+            return None;
+        }
+        self.has_differing_file = true;
+        Some("the existing file differs")
     }
 
     fn obstacle_above(&self, dir: &Path) -> Option<&'static str> {
@@ -339,8 +348,9 @@ impl Destination {
         self.is_in_control_dir(inside).then_some(IN_CONTROL_DIR)
     }
 
-    /// A new hook or run there would be executed without anybody having looked at it. Below the
-    /// top, only the user's own directories count, since a data set may contain a repository.
+    /// Whether a path is in `.git` or `.dagmar`, where a downloaded hook or run would be executed
+    /// without review. Below the top level, only existing directories count, since a data set may
+    /// contain a repository.
     fn is_in_control_dir(&self, path: &Path) -> bool {
         let is_control = |dir: &&Path| CONTROL_DIRS.iter().any(|name| dir.ends_with(name));
         path.ancestors()
@@ -354,21 +364,22 @@ impl Destination {
         }
         let count = format_count(self.conflicts, "conflict");
         let root = display_path(&self.root);
-        let error = Error::new(
+        let mut error = Error::new(
             Code::Usage,
             format!("nothing was downloaded: {count} in {root}"),
         );
-        let error = self.examples.into_iter().fold(error, Error::with_detail);
-        let error = error.with_help("rerun with --to DIR    downloads to another directory");
-        Err(if self.has_differing_file {
-            error.with_help("rerun with --force    overwrites files that differ")
-        } else {
-            error
-        })
+        for example in self.examples {
+            error = error.with_detail(example);
+        }
+        error = error.with_help("rerun with --to DIR    downloads to another directory");
+        if self.has_differing_file {
+            error = error.with_help("rerun with --force    overwrites files that differ");
+        }
+        Err(error)
     }
 }
 
-/// The blobs of a service. Those of the last prefetch stay open.
+/// The blobs of a service. The files of the last prefetch stay open.
 struct ServiceBlobs<'a> {
     service: &'a dyn RunService,
     spool_dir: &'a Path,

@@ -116,9 +116,10 @@ impl Listing {
     }
 
     fn next_entry(&mut self, source: &dyn BlobSource) -> Result<Option<Entry>, Error> {
-        self.peeked
-            .take()
-            .map_or_else(|| self.overlay.next(source), |entry| Ok(Some(entry)))
+        match self.peeked.take() {
+            Some(entry) => Ok(Some(entry)),
+            None => self.overlay.next(source),
+        }
     }
 
     /// Returns the previous row if the entry starts a new one.

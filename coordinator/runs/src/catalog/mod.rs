@@ -213,18 +213,16 @@ impl Selection {
             None => self.run.to_string(),
         };
         let message = format!("{owner} has no artifact `{}`", display_path(&self.path));
-        let namespace = self.load(runs, Path::new(""));
-        let similar = namespace.and_then(|namespace| similar_path(&runs.0, &namespace, &self.path));
-        let hint = similar
-            .ok()
-            .flatten()
-            .map(|similar| format!("did you mean `{}`?", display_path(&similar)));
-        hint.into_iter()
-            .fold(Error::new(Code::NotFound, message), Error::with_detail)
-            .with_help(format!(
-                "dagmar catalog ls {}    lists its artifacts",
-                shell_quote(&owner)
-            ))
+        let mut error = Error::new(Code::NotFound, message);
+        if let Ok(namespace) = self.load(runs, Path::new(""))
+            && let Ok(Some(similar)) = similar_path(&runs.0, &namespace, &self.path)
+        {
+            error = error.with_detail(format!("did you mean `{}`?", display_path(&similar)));
+        }
+        error.with_help(format!(
+            "dagmar catalog ls {}    lists its artifacts",
+            shell_quote(&owner)
+        ))
     }
 }
 

@@ -24,7 +24,7 @@ use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{Layer, LayerContent};
 
-/// The text of large values with references, and the places of those, that one query may go through.
+/// The limit for one query on the text of large values plus the paths of the references found.
 const EXPANDED_BYTES_MAX: usize = 128 << 20;
 /// The nesting of lists and objects that [`Value::parse`] accepts.
 const NESTING_MAX: usize = 128;
@@ -58,8 +58,9 @@ struct StepPlace {
 /// The values that make up a parameter: one, or one for each item of a map.
 #[derive(Default)]
 struct Parameter {
-    /// The step or map that wrote it, and whether the values come from items.
-    writer: (Vec<u32>, bool),
+    /// The [`StepPlace::order`] of the step or map that wrote the parameter.
+    writer: Vec<u32>,
+    is_from_items: bool,
     values: BTreeMap<PathBuf, Value>,
 }
 
@@ -88,7 +89,9 @@ impl Namespace {
             outputs.sort_by_cached_key(|(name, value)| (artifact::position(value), name.clone()));
             for (name, value) in outputs {
                 if let Some(artifact) = Artifact::from_output(&name, &value) {
-                    artifacts.extend(artifact.overlaps(path).then(|| Layer::from(&artifact)));
+                    if artifact.overlaps(path) {
+                        artifacts.push(Layer::from(&artifact));
+                    }
                 } else if may_hold_data(&name, &value) {
                     parameters.entry(name).or_default().write(&place, value);
                 }
@@ -149,7 +152,9 @@ impl Namespace {
             is_object,
         } in files
         {
-            namespace.objects.extend(is_object.then_some(content.hash));
+            if is_object {
+                namespace.objects.insert(content.hash);
+            }
             namespace.layers.push(Layer {
                 path,
                 content: LayerContent::File(content),
@@ -193,9 +198,10 @@ impl Parameter {
             &place.order
         };
 
-        if (&*self.writer.0, self.writer.1) != (shared, is_item) {
+        if self.writer != shared || self.is_from_items != is_item {
             *self = Parameter {
-                writer: (shared.to_vec(), is_item),
+                writer: shared.to_vec(),
+                is_from_items: is_item,
                 values: BTreeMap::new(),
             };
         }
@@ -204,11 +210,10 @@ impl Parameter {
         for above in place.items.ancestors() {
             self.values.remove(above);
         }
-        let below = self
+        let below: Vec<PathBuf> = self
             .values
             .range(place.items.clone()..)
-            .map(|(items, _)| items.clone());
-        let below: Vec<PathBuf> = below
+            .map(|(items, _)| items.clone())
             .take_while(|items| items.starts_with(&place.items))
             .collect();
         for items in below.iter() {
@@ -262,16 +267,16 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
 impl StepPlace {
     fn of(graph: &Graph, path: &str, skipped_depth: usize) -> StepPlace {
         // A generated step may resolve only as far as its composite.
-        let ends = path
+        let ends: Vec<usize> = path
             .match_indices('.')
             .map(|(end, _)| end)
-            .chain([path.len()]);
-        let ends: Vec<usize> = ends.collect();
+            .chain([path.len()])
+            .collect();
         let components = ends
             .iter()
             .rev()
-            .find_map(|end| graph.resolve_path(&path[..*end]));
-        let components = components.unwrap_or_default();
+            .find_map(|end| graph.resolve_path(&path[..*end]))
+            .unwrap_or_default();
         let mut place = StepPlace::default();
         for (depth, component) in components.iter().enumerate() {
             let section = graph.section(component.section);
@@ -296,7 +301,8 @@ impl StepPlace {
     }
 }
 
-/// A large value counts, because only its text would show it.
+/// Whether an output may refer to files or directories. Any large value may, since its text is in a
+/// blob that is not read here.
 pub(crate) fn may_hold_data(key: &str, value: &Value) -> bool {
     OutputKind::Parameter.matches(key)
         && (data::references_in(value).next().is_some()

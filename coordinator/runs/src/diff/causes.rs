@@ -239,6 +239,18 @@ struct Search<'a> {
     text_diffs: usize,
 }
 
+/// A complete trace, whose inputs have been moved to `reads`.
+struct LoadedTrace {
+    trace: Trace,
+    reads: Reads,
+}
+
+#[derive(Default)]
+struct PlatformChanges {
+    has_new_python: bool,
+    has_new_system: bool,
+}
+
 /// A step of which both runs have a complete trace.
 struct Traced<'a> {
     index: usize,
@@ -279,18 +291,14 @@ impl<'a> Search<'a> {
         };
 
         match [self.load(0, steps[0])?, self.load(1, steps[1])?] {
-            [Some(left), Some(right)] => {
-                let traces = [&left.0, &right.0];
-                let reads = [&left.1, &right.1];
-                self.traced_step(&Traced {
-                    index,
-                    steps,
-                    traces,
-                    reads,
-                })
-            }
+            [Some(left), Some(right)] => self.traced_step(&Traced {
+                index,
+                steps,
+                traces: [&left.trace, &right.trace],
+                reads: [&left.reads, &right.reads],
+            }),
             [left, right] => {
-                self.untraced_step(steps, left.or(right).as_ref().map(|(_, reads)| reads))?;
+                self.untraced_step(steps, left.or(right).as_ref().map(|side| &side.reads))?;
                 self.untraced_predecessors(index)
             }
         }
@@ -301,13 +309,13 @@ impl<'a> Search<'a> {
         let (path, [left, right]) = self.pairs[index];
         let has_run = |step: &&NodeRecord| {
             step.deciding_attempt().is_some()
-                || step.status == NodeStatus::Succeeded
-                    && self.sides[1].graph.task_at(path).is_some()
+                || (step.status == NodeStatus::Succeeded
+                    && self.sides[1].graph.task_at(path).is_some())
         };
         Some([left.filter(has_run)?, right.filter(has_run)?])
     }
 
-    fn load(&self, side: usize, step: &NodeRecord) -> Result<Option<(Trace, Reads)>, Error> {
+    fn load(&self, side: usize, step: &NodeRecord) -> Result<Option<LoadedTrace>, Error> {
         let Some(mut trace) = self.sides[side].complete_trace(step)? else {
             return Ok(None);
         };
@@ -321,23 +329,22 @@ impl<'a> Search<'a> {
                 .into_iter()
                 .chain(std::mem::take(&mut trace.inputs)),
         );
-        Ok(Some((trace, reads)))
+        Ok(Some(LoadedTrace { trace, reads }))
     }
 
     /// Only the pipeline and the parameters decide whether a step runs.
     fn step_that_did_not_run(&mut self, index: usize) -> Result<(), Error> {
-        let path = &**self.pairs[index].0;
+        let (path, _) = self.pairs[index];
         let blame = Blame {
             step: path,
             relevance: Relevance::Input,
         };
         self.definitions_of(blame, |change| !change.is_policy() && !change.is_order());
         let composites = self.sides[1].graph.composites_around(path);
-        for name in composites
-            .iter()
-            .flat_map(|composite| composite.referenced_names())
-        {
-            self.initial_parameter(blame, name)?;
+        for composite in composites {
+            for name in composite.referenced_names() {
+                self.initial_parameter(blame, name)?;
+            }
         }
 
         self.initial_parameters(blame.with(Relevance::Candidate))?;
@@ -345,7 +352,8 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// `reads` are those of the run that has traced the step, if one has.
+    /// Adds every difference that can reach a step as a candidate. If one of the two runs has
+    /// traced the step, `reads` come from that trace.
     fn untraced_step(
         &mut self,
         steps: [&NodeRecord; 2],
@@ -378,7 +386,7 @@ impl<'a> Search<'a> {
     /// Any earlier step without a trace may have written a file that this one has read.
     fn untraced_predecessors(&mut self, index: usize) -> Result<(), Error> {
         let graph = &self.sides[1].graph;
-        let path = self.pairs[index].0;
+        let (path, _) = self.pairs[index];
         let mut seen = HashSet::new();
         for earlier in (0..index).rev().take(PREDECESSORS_MAX) {
             let Some(steps) = self.executions(earlier) else {
@@ -490,8 +498,9 @@ impl<'a> Search<'a> {
             let addresses = addresses
                 .into_iter()
                 .take(ADDRESSES_MAX)
-                .map(String::as_str);
-            let addresses = Vec::from_iter(addresses).join(", ");
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join(", ");
             let sentence = format!("the step used the network ({addresses})");
             self.causes
                 .note(candidate, CauseKind::Network, &addresses, sentence);
@@ -535,7 +544,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The traces show inputs that no snapshot has, such as files outside the project.
+    /// Compares the inputs of steps when no results differ. The traces show inputs that no snapshot
+    /// has, such as files outside the project.
     fn steps_with_same_results(&mut self) -> Result<(), Error> {
         self.causes.is_all_unrelated = true;
         let mut seen = HashSet::new();
@@ -589,14 +599,12 @@ impl<'a> Search<'a> {
         is_selected: impl Fn(&DefinitionChange) -> bool,
     ) {
         let path = wildcard_path(blame.step);
-        let applies =
-            |change: &&DefinitionChange| change.step.is_empty() || is_inside(&path, &change.step);
-        let changes = self
+        let mut changes: Vec<_> = self
             .definitions
             .iter()
-            .filter(applies)
-            .filter(|change| is_selected(change));
-        let mut changes = Vec::from_iter(changes);
+            .filter(|change| change.step.is_empty() || is_inside(&path, &change.step))
+            .filter(|change| is_selected(change))
+            .collect();
         changes.sort_by_key(|change| std::cmp::Reverse(change.step.len()));
         for change in changes {
             self.definition(blame, change);
@@ -636,9 +644,10 @@ impl<'a> Search<'a> {
             .into_iter()
             .flat_map(|side| &side.record.initial_parameters);
         let names = BTreeSet::from_iter(all.map(|(name, _)| name));
-        names
-            .into_iter()
-            .try_for_each(|name| self.initial_parameter(blame, name))
+        for name in names {
+            self.initial_parameter(blame, name)?;
+        }
+        Ok(())
     }
 
     fn initial_parameter(&mut self, blame: Blame<'_>, name: &str) -> Result<(), Error> {
@@ -723,12 +732,11 @@ impl<'a> Search<'a> {
             let values = given
                 .each_ref()
                 .map(|side| side.get(name).map(|parameter| &parameter.value));
-            let list = if values.contains(&None) {
-                &mut one_sided
+            if values.contains(&None) {
+                one_sided.push((source, values));
             } else {
-                &mut common
-            };
-            list.push((source, values));
+                common.push((source, values));
+            }
         }
 
         for (source, values) in common.into_iter().chain(one_sided) {
@@ -752,9 +760,9 @@ impl<'a> Search<'a> {
             if let Some(items) = composite.items()
                 && items.item_names().any(is_selected)
             {
-                items
-                    .source_names()
-                    .try_for_each(|name| self.initial_parameter(blame, name))?;
+                for name in items.source_names() {
+                    self.initial_parameter(blame, name)?;
+                }
             }
         }
         Ok(())
@@ -844,7 +852,7 @@ impl<'a> Search<'a> {
 
         let mut changes = changed_entries([&left, &right]);
         let outputs = self.declared_outputs();
-        // A run in place finds the outputs of the one before in its project.
+        // Ignore outputs: the snapshot of a run in place contains what the previous run wrote.
         changes.retain(|(path, _)| {
             let is_output = |(dir, pattern): &(PathBuf, PathPattern)| {
                 path.strip_prefix(dir).is_ok_and(|own| pattern.matches(own))
@@ -873,19 +881,19 @@ impl<'a> Search<'a> {
     fn declared_outputs(&self) -> Vec<(PathBuf, PathPattern)> {
         let graph = &self.sides[0].graph;
         let mut outputs = Vec::new();
-        for (path, task) in graph
-            .steps()
-            .filter(|(_, task)| !task.catalog.put.is_empty())
-        {
+        for (path, task) in graph.steps() {
+            if task.catalog.put.is_empty() {
+                continue;
+            }
             let dir = self.sides[0].directory_of(&path.replace(".*.", ".0."));
-            let patterns = task
-                .catalog
-                .put
-                .iter()
-                .filter_map(|text| PathPattern::new(text).ok());
-            // A pattern such as `*` also matches the project's own files.
-            let patterns = patterns.filter(|pattern| !pattern.base().is_empty());
-            outputs.extend(patterns.map(|pattern| (dir.clone(), pattern)));
+            for text in &task.catalog.put {
+                // Leave out a pattern such as `*`, which also matches the project's own files.
+                if let Ok(pattern) = PathPattern::new(text)
+                    && !pattern.base().is_empty()
+                {
+                    outputs.push((dir.clone(), pattern));
+                }
+            }
         }
         outputs
     }
@@ -1037,11 +1045,12 @@ impl<'a> Search<'a> {
 
     fn add_written_files(&self, writer: usize, locations: &mut Locations) -> Result<(), Error> {
         for (side, trees) in locations.iter_mut().enumerate() {
-            let step = self.pairs[writer].1[side];
-            let trace = step
-                .map(|step| self.sides[side].complete_trace(step))
-                .transpose()?;
-            trees.extend(trace.flatten().and_then(|trace| trace.written_files));
+            let (_, steps) = self.pairs[writer];
+            if let Some(step) = steps[side]
+                && let Some(trace) = self.sides[side].complete_trace(step)?
+            {
+                trees.extend(trace.written_files);
+            }
         }
         Ok(())
     }
@@ -1104,7 +1113,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// A new version of Python or of the operating system stands for all its files.
+    /// Adds the differences in installed software. A new version of Python or of the operating
+    /// system is reported once, instead of each of its files.
     fn traced_software(
         &mut self,
         blame: Blame<'_>,
@@ -1119,7 +1129,10 @@ impl<'a> Search<'a> {
             blame.with(Relevance::Unrelated)
         };
 
-        let (has_new_python, has_new_system) = self.platform(python, blame, environments);
+        let PlatformChanges {
+            has_new_python,
+            has_new_system,
+        } = self.platform(python, blame, environments);
         changes.retain(|change| match PathOwner::of(change.path.as_path()) {
             PathOwner::Python => !has_new_python && !has_new_system,
             _ => !has_new_system,
@@ -1136,15 +1149,15 @@ impl<'a> Search<'a> {
         Ok(load(0)?.zip(load(1)?).map(<[_; 2]>::from))
     }
 
-    /// Returns whether Python differs, and whether the system does.
+    /// Adds the differences in Python, the operating system and the architecture.
     fn platform(
         &mut self,
         python: Blame<'_>,
         system: Blame<'_>,
         environments: &Environments,
-    ) -> (bool, bool) {
+    ) -> PlatformChanges {
         let Some(both) = environments.as_ref().map(|both| both.each_ref()) else {
-            return (false, false);
+            return PlatformChanges::default();
         };
         let versions = both.map(|environment| Some(environment.python.as_ref()?.version.clone()));
         let has_new_python = matches!(&versions, [Some(left), Some(right)] if left != right);
@@ -1160,7 +1173,10 @@ impl<'a> Search<'a> {
             .compare(system, CauseKind::System, "operating system", names);
         self.causes
             .compare(system, CauseKind::System, "architecture", architectures);
-        (has_new_python, has_new_system)
+        PlatformChanges {
+            has_new_python,
+            has_new_system,
+        }
     }
 
     fn image(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
@@ -1204,20 +1220,22 @@ fn is_resolved_at_run_time(name: &str) -> bool {
 /// None unless both runs have recorded the environment of a step.
 type Environments = Option<[HostEnvironment; 2]>;
 
-/// The packages whose versions differ. The traces know those of the interpreters that a script has
-/// started itself.
+/// The packages whose versions differ. The traces also know the packages of interpreters that a
+/// script has started itself.
 fn package_versions(
     environments: &Environments,
     reads: Option<[&Reads; 2]>,
 ) -> BTreeMap<String, Texts> {
-    let listed = reads.map(|reads| reads.map(|side| &side.versions));
+    let listed = reads
+        .map(|reads| reads.map(|side| &side.versions))
+        .filter(|both| both.iter().all(|versions| !versions.is_empty()));
     let recorded = environments.as_ref().and_then(|[left, right]| {
         Some([
             &left.python.as_ref()?.packages,
             &right.python.as_ref()?.packages,
         ])
     });
-    let listed = listed.filter(|both| both.iter().all(|versions| !versions.is_empty()));
+
     let mut changed = BTreeMap::new();
     for both in listed.into_iter().chain(recorded) {
         for name in both.iter().flat_map(|versions| versions.keys()) {

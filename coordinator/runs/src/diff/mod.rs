@@ -80,7 +80,8 @@ pub(crate) fn outputs(
     compare_outputs(&sides[0].graph, pairs, &StoreLister::new(&listings))
 }
 
-/// The pins of a reproduction are no change of its pipeline.
+/// Loads a run without the image and package pins of a reproduction, which would otherwise show up
+/// as changes of its pipeline.
 fn load_unpinned<'a>(runs: &'a Runs<impl RunBackend>, run: &str) -> Result<RecordedRun<'a>, Error> {
     let mut run = RecordedRun::load(&runs.0, runs.run_log(&check_run_id(run)?)?)?;
     run.graph = images::unpinned(run.graph);
@@ -98,7 +99,7 @@ fn pair_steps<'s>([left, right]: [&'s RecordedRun<'_>; 2]) -> Result<Vec<StepPai
         .collect();
 
     pairs.sort_by_cached_key(|(path, pair)| {
-        // The failure of any other step can cancel a step.
+        // The failure of any other step can cancel a step, so cancelled steps sort last.
         let is_cancelled = pair
             .iter()
             .flatten()

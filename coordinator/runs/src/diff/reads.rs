@@ -138,21 +138,7 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
             continue;
         };
         let observed = sides.map(|side| side.states.get(path));
-        let is_same = if observed
-            .iter()
-            .any(|observation| matches!(observation, Some(Observation::Module(_))))
-        {
-            left.hash() == right.hash()
-        } else if observed.contains(&Some(&Observation::AbsentOrEmpty)) {
-            let is_empty = |state: &FileState| {
-                *state == FileState::Absent || state.hash() == Some(Digest::of(b""))
-            };
-            is_empty(&left) && is_empty(&right)
-        } else {
-            left == right
-        };
-
-        if !is_same {
+        if !is_same_state(observed, &left, &right) {
             changes.insert(path.clone(), [Some(left), Some(right)]);
         }
     }
@@ -161,6 +147,23 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
         .into_iter()
         .map(|(path, states)| FileChange { path, states })
         .collect()
+}
+
+/// Compares two states only as far as the observations behind them can tell them apart.
+fn is_same_state(observed: [Option<&Observation>; 2], left: &FileState, right: &FileState) -> bool {
+    if observed
+        .iter()
+        .any(|observation| matches!(observation, Some(Observation::Module(_))))
+    {
+        left.hash() == right.hash()
+    } else if observed.contains(&Some(&Observation::AbsentOrEmpty)) {
+        let is_empty = |state: &FileState| {
+            *state == FileState::Absent || state.hash() == Some(Digest::of(b""))
+        };
+        is_empty(left) && is_empty(right)
+    } else {
+        left == right
+    }
 }
 
 /// The packages of which a file differs, or which one step imported and the other did not find.

@@ -51,7 +51,7 @@ pub(super) fn compare(
             continue;
         }
 
-        if let [Some(left), Some(right)] = pair.1
+        if let (path, [Some(left), Some(right)]) = *pair
             && has_distinct_traces(pair)
         {
             loaded += 1;
@@ -62,7 +62,7 @@ pub(super) fn compare(
             {
                 let step = TracedStep {
                     index,
-                    path: pair.0,
+                    path,
                     traces: [&left, &right],
                 };
                 results.add_writes(sides, &step, &credentials, &mut differences);
@@ -104,12 +104,16 @@ impl Results {
                 .filter(|path| path.is_in_project())
                 .map(|path| (*path).clone()),
         );
-        let changed = Vec::from_iter(paths.into_iter().filter_map(|path| {
+        let has_same_salt = step.traces[0].key.salt == step.traces[1].key.salt;
+        let mut changed = Vec::new();
+        for path in paths {
             let states = step.traces.map(|trace| final_file(trace, path));
-            let is_comparable = step.traces[0].key.salt == step.traces[1].key.salt
-                || !matches!(states, [Some(FileState::Credential(_)), Some(_)]);
-            (is_comparable && states[0] != states[1]).then_some((path, states))
-        }));
+            let is_comparable =
+                has_same_salt || !matches!(states, [Some(FileState::Credential(_)), Some(_)]);
+            if is_comparable && states[0] != states[1] {
+                changed.push((path, states));
+            }
+        }
         if changed.is_empty() {
             return;
         }

@@ -118,15 +118,12 @@ impl Database {
             writer.pragma_update(None, "journal_size_limit", 128 << 20)?;
         }
 
-        let version = |connection: &Connection| {
-            connection.pragma_query_value(None, "user_version", |row| row.get::<_, i64>(0))
-        };
-        if version(writer)? == SCHEMA_VERSION {
+        if schema_version(writer)? == SCHEMA_VERSION {
             return Ok(());
         }
 
         let transaction = writer.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        match version(&transaction)? {
+        match schema_version(&transaction)? {
             SCHEMA_VERSION => {}
             0 => {
                 transaction.execute_batch(&self.schema)?;
@@ -146,18 +143,18 @@ impl Database {
             return Ok(false);
         }
         let mut writer = self.writer();
-        let mut reset = || {
-            // Unlike deleting the file, this respects the locks of other connections.
-            writer.set_db_config(DbConfig::SQLITE_DBCONFIG_RESET_DATABASE, true)?;
-            let emptied = writer.execute_batch("VACUUM");
-            writer.set_db_config(DbConfig::SQLITE_DBCONFIG_RESET_DATABASE, false)?;
-            emptied?;
-            self.prepare(&mut writer)
-        };
-
-        self.checked(reset())?;
+        self.checked(self.reset(&mut writer))?;
         self.is_corrupt.store(false, Ordering::Relaxed);
         Ok(true)
+    }
+
+    fn reset(&self, writer: &mut Connection) -> DatabaseResult<()> {
+        // Unlike deleting the file, this respects the locks of other connections.
+        writer.set_db_config(DbConfig::SQLITE_DBCONFIG_RESET_DATABASE, true)?;
+        let emptied = writer.execute_batch("VACUUM");
+        writer.set_db_config(DbConfig::SQLITE_DBCONFIG_RESET_DATABASE, false)?;
+        emptied?;
+        self.prepare(writer)
     }
 
     /// Makes the next [`repair`](Self::repair) empty the database.
@@ -176,8 +173,10 @@ impl Database {
             return self.checked(in_snapshot(&mut self.writer()));
         }
         let idle = self.readers().pop();
-        let reader = idle.map_or_else(|| connect(&self.path), Ok);
-        let mut reader = reader.map_err(|error| storage_error(&self.path, &error))?;
+        let mut reader = match idle {
+            Some(reader) => reader,
+            None => connect(&self.path).map_err(|error| storage_error(&self.path, &error))?,
+        };
         let result = self.checked(in_snapshot(&mut reader));
         let mut readers = self.readers();
         if readers.len() < IDLE_READERS_MAX {
@@ -242,7 +241,7 @@ impl Database {
 }
 
 impl Drop for Database {
-    /// The next process would not know what this one has found.
+    /// Empties a corrupt database now, because the next process would not know of the corruption.
     fn drop(&mut self) {
         let _ = self.repair();
     }
@@ -253,6 +252,10 @@ pub(super) fn instance(connection: &Connection) -> DatabaseResult<i32> {
     Ok(connection.pragma_query_value(None, "application_id", |row| row.get(0))?)
 }
 
+fn schema_version(connection: &Connection) -> rusqlite::Result<i64> {
+    connection.pragma_query_value(None, "user_version", |row| row.get(0))
+}
+
 fn connect(path: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags(path, flags)?;
@@ -261,7 +264,8 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-/// The statements are fixed, so whatever the environment does not explain is due to the file.
+/// The SQL is fixed, so any error that is not about the environment, such as a lock or a full disk,
+/// means that the file is corrupt.
 fn indicates_corruption(error: &rusqlite::Error) -> bool {
     use ErrorCode::{ConstraintViolation, DatabaseCorrupt, NotADatabase, Unknown};
     let code = error.sqlite_error_code();

@@ -35,7 +35,8 @@ impl ArchiveDirectory {
     /// The directory with the archives of one run, after a check that it contains no links.
     pub fn run_directory(&self, run: &RunId) -> Result<PathBuf, Error> {
         let directory = self.runs_dir().join(run.as_str());
-        dagmar_storage::files::refuse_links(&directory, |_| true).map(|()| directory)
+        dagmar_storage::files::refuse_links(&directory, |_| true)?;
+        Ok(directory)
     }
 
     pub fn index_path(&self) -> PathBuf {
@@ -161,23 +162,24 @@ impl RunHistory for ArchiveDirectory {
 
     /// A directory that is read-only, full or absent is indexed in memory.
     fn indexed(&self) -> Result<IndexedHistory, Error> {
-        let stored = self
-            .runs_dir()
-            .is_dir()
-            .then(|| self.with_index(|index| self.reconcile(index)));
-        match stored {
-            Some(Ok(indexed)) => Ok(indexed),
-            _ => self.reconcile(&RunIndex::in_memory()?),
+        if self.runs_dir().is_dir()
+            && let Ok(indexed) = self.with_index(|index| self.reconcile(index))
+        {
+            return Ok(indexed);
         }
+        self.reconcile(&RunIndex::in_memory()?)
     }
 }
 
 fn size_of(directory: &Path) -> io::Result<u64> {
-    let size = |entry: walkdir::Result<walkdir::DirEntry>| -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in walkdir::WalkDir::new(directory) {
         let metadata = entry?.metadata()?;
-        Ok(if metadata.is_dir() { 0 } else { metadata.len() })
-    };
-    walkdir::WalkDir::new(directory).into_iter().map(size).sum()
+        if !metadata.is_dir() {
+            bytes += metadata.len();
+        }
+    }
+    Ok(bytes)
 }
 
 /// The shell command that deletes a run by hand.

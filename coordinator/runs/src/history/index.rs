@@ -82,11 +82,17 @@ impl IndexedRun {
 
 /// The place of a run in lists, which start with the greatest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SortKey(pub WallTime, pub RunId);
+pub struct SortKey {
+    pub submitted_at: WallTime,
+    pub run_id: RunId,
+}
 
 impl SortKey {
     pub fn of(run: &RunSummary) -> Self {
-        SortKey(run.submitted_at, run.run_id.clone())
+        SortKey {
+            submitted_at: run.submitted_at,
+            run_id: run.run_id.clone(),
+        }
     }
 }
 
@@ -96,6 +102,14 @@ pub struct Scan {
     pub runs: Vec<RunSummary>,
     /// The last run that was examined, unless the scan reached the end.
     pub stopped_at: Option<SortKey>,
+}
+
+/// An inclusive range of submission times in one SQL index.
+struct IndexRange {
+    /// The name of the index, followed by a `WHERE` clause.
+    source: &'static str,
+    from: i64,
+    to: i64,
 }
 
 /// Clones share the database.
@@ -119,10 +133,14 @@ impl RunIndex {
         })
     }
 
-    /// Adds runs, replacing those of the same ids.
+    /// Adds runs, replacing any rows with the same ids.
     pub fn put(&self, runs: &[IndexedRun]) -> Result<(), Error> {
-        self.database
-            .write(|connection| runs.iter().try_for_each(|run| put(connection, run)))
+        self.database.write(|connection| {
+            for run in runs {
+                put(connection, run)?;
+            }
+            Ok(())
+        })
     }
 
     pub(super) fn remove<'a>(
@@ -162,7 +180,9 @@ impl RunIndex {
             if rows == SCANNED_ROWS_MAX || (is_match && scan.runs.len() + 1 >= limit) {
                 scan.stopped_at = Some(SortKey::of(&run.summary));
             }
-            scan.runs.extend(is_match.then_some(run.summary));
+            if is_match {
+                scan.runs.push(run.summary);
+            }
             if scan.stopped_at.is_some() {
                 ControlFlow::Break(())
             } else {
@@ -250,19 +270,23 @@ impl RunIndex {
         let since = filter.since.map_or(i64::MIN, |since| since.0);
         let until = filter.until;
         // A retried run also matches by its first submission, which is earlier than its place.
-        let retried = until.map(|until| ("retried WHERE generation > 0", until.0, i64::MAX));
-        let rest = (
+        let retried = until.map(|until| IndexRange {
+            source: "retried WHERE generation > 0",
+            from: until.0,
+            to: i64::MAX,
+        });
+        let rest = IndexRange {
             source,
-            since,
-            until.map_or(i64::MAX, |until| until.0.saturating_sub(1)),
-        );
+            from: since,
+            to: until.map_or(i64::MAX, |until| until.0.saturating_sub(1)),
+        };
         self.database.read(|connection| {
-            for (source, from, to) in retried.into_iter().chain([rest]) {
+            for IndexRange { source, from, to } in retried.into_iter().chain([rest]) {
                 let mut statement = connection.prepare_cached(&format!(
                     "SELECT data, :key, :status FROM runs INDEXED BY {source}
                      AND submitted BETWEEN :from AND :to ORDER BY submitted DESC, id DESC"
                 ))?;
-                let to = before.map_or(to, |before| to.min(before.0.0));
+                let to = before.map_or(to, |before| to.min(before.submitted_at.0));
                 let status = statuses[0] as u8;
                 let mut rows = statement.query(
                     named_params! {":key": key, ":status": status, ":from": from, ":to": to},
@@ -296,7 +320,8 @@ impl RunIndex {
         })
     }
 
-    /// Runs of a pipeline that include the `count` that were first submitted last.
+    /// The newest runs of a pipeline. Retried runs do not count towards `count`, so the result
+    /// includes the `count` newest runs by the time of their first submission.
     pub fn latest_of(&self, pipeline: &str, count: usize) -> Result<Vec<RunSummary>, Error> {
         let sql = "SELECT data FROM runs INDEXED BY by_pipeline WHERE pipeline = ?
             ORDER BY submitted DESC, id DESC";
@@ -363,6 +388,11 @@ pub(super) fn seal(run: &IndexedRun) -> Vec<u8> {
     envelope::seal(EnvelopeKind::IndexedRun, ROW_VERSION, &body)
 }
 
+fn unseal(data: &[u8]) -> Result<IndexedRun, ArchiveDecodeError> {
+    let (_, body) = envelope::open(EnvelopeKind::IndexedRun, ROW_VERSION, data)?;
+    Ok(encoding::decode(body)?)
+}
+
 pub(super) fn insert(connection: &Connection, run: &RunSummary, data: &[u8]) -> DatabaseResult<()> {
     let RunSummary {
         run_id,
@@ -400,7 +430,8 @@ pub(super) fn get(connection: &Connection, run: &RunId) -> DatabaseResult<Option
     Ok(statement.query_row([run.as_str()], summary).optional()?)
 }
 
-/// What all names have in common that [`RunSummary::is_of_pipeline`] accepts for a pipeline.
+/// The name without its directory and YAML extension. All names that [`RunSummary::is_of_pipeline`]
+/// accepts for a pipeline have the same stem.
 fn stem(pipeline: &str) -> &str {
     let file = pipeline.rsplit('/').next().unwrap_or_default();
     file.strip_suffix(".yaml")
@@ -433,12 +464,7 @@ pub(super) fn run_id(row: &Row<'_>, column: usize) -> rusqlite::Result<RunId> {
 }
 
 fn indexed_run(row: &Row<'_>) -> rusqlite::Result<IndexedRun> {
-    let decode = |data| -> Result<IndexedRun, ArchiveDecodeError> {
-        Ok(encoding::decode(
-            envelope::open(EnvelopeKind::IndexedRun, ROW_VERSION, data)?.1,
-        )?)
-    };
-    decode(row.get_ref(0)?.as_blob()?)
+    unseal(row.get_ref(0)?.as_blob()?)
         .map_err(|error| rusqlite::Error::FromSqlConversionFailure(0, Type::Blob, error.into()))
 }
 

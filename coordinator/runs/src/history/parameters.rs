@@ -19,10 +19,10 @@ pub struct ParameterHashes(Vec<u64>);
 impl ParameterHashes {
     pub fn of(values: &[(Arc<str>, Value)]) -> Self {
         let mut hashes = Vec::new();
-        for (name, value) in values
-            .iter()
-            .filter(|(name, _)| !parameter::is_hidden(name))
-        {
+        for (name, value) in values {
+            if parameter::is_hidden(name) {
+                continue;
+            }
             // A filter can also name a value as a list displays it, such as a file by its name.
             for value in [value, &for_display(value)] {
                 hashes.extend([hash(name, &value.unquoted()), hash(name, value.raw_json())]);

@@ -107,8 +107,8 @@ impl Body<'_> {
 
 impl HistorySegmentWriter {
     pub fn new_in(directory: &Path) -> Result<Self, Error> {
-        let file = NamedTempFile::new_in(directory);
-        let file = file.map_err(|error| Error::storage("write to", directory, &error))?;
+        let file = NamedTempFile::new_in(directory)
+            .map_err(|error| Error::storage("write to", directory, &error))?;
         Ok(HistorySegmentWriter {
             file,
             length: 0,
@@ -125,7 +125,8 @@ impl HistorySegmentWriter {
         self.length + self.entries.len() as u64 * ENTRY_BYTES
     }
 
-    /// Adds an entry. If this fails or panics, the segment is unchanged; so for all that follow.
+    /// Adds an entry. If this fails or panics, the segment is unchanged. The same holds for
+    /// `add_archive` and `copy`.
     pub fn add(
         &mut self,
         run: &RunId,

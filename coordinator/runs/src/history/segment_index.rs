@@ -142,8 +142,8 @@ impl SegmentIndex {
         })
     }
 
-    /// Records the commit of a change that the index has, which completes it unless it has missed
-    /// an earlier one.
+    /// Records that a change which is already in the index has been committed. The position
+    /// advances only if the index has missed no earlier change.
     pub fn advance_to(&self, position: HistoryPosition) -> Result<(), Error> {
         let sql = "UPDATE position SET value = ?1 WHERE value = ?1 - 1";
         self.runs
@@ -158,9 +158,9 @@ impl SegmentIndex {
         added: impl IntoIterator<Item = Result<SegmentContents, Error>>,
     ) -> Result<(), Error> {
         self.runs.database.write(|connection| {
-            dropped
-                .iter()
-                .try_for_each(|segment| drop_entries(connection, &segment.name))?;
+            for segment in dropped {
+                drop_entries(connection, &segment.name)?;
+            }
             for contents in added {
                 let (segment, entries) = contents?;
                 add_segment(connection, &segment, &entries, |entry| {
@@ -186,13 +186,6 @@ impl SegmentIndex {
         chunk: usize,
         mut fetch: impl FnMut(&[StoredSegment]) -> Vec<Result<SegmentContents, Error>>,
     ) -> Result<(), Error> {
-        // Nothing else can be derived from these, unless another entry of the run says so.
-        let is_plain = |entry: &HistoryEntry| match entry.kind {
-            EntryKind::Archive { lacks_output, .. } => entry.generation == 0 && !lacks_output,
-            EntryKind::Output(_) => true,
-            EntryKind::OutputComplete | EntryKind::Removal(_) => false,
-        };
-
         self.runs.database.write(|connection| {
             self.runs.database.sort_on_own_disk(connection)?;
             let mut revisited: Vec<_> =
@@ -206,13 +199,17 @@ impl SegmentIndex {
                     }
                     _ => Ok(()),
                 })?;
-                revisited.extend((!entries.iter().all(is_plain)).then_some(segment));
+                if !entries.iter().all(is_plain) {
+                    revisited.push(segment);
+                }
             }
 
             create_indexes(connection, &indexes)?;
             for contents in revisited.chunks(chunk).flat_map(&mut fetch) {
-                let mut entries = contents?.1.into_iter().filter(|entry| !is_plain(entry));
-                entries.try_for_each(|entry| apply_entry(connection, &entry))?;
+                let (_, entries) = contents?;
+                for entry in entries.iter().filter(|entry| !is_plain(entry)) {
+                    apply_entry(connection, entry)?;
+                }
             }
             Ok(())
         })?;
@@ -254,7 +251,8 @@ impl SegmentIndex {
             let mut kept = Vec::new();
             for entry in entries {
                 let is_removal = matches!(entry.kind, EntryKind::Removal(_));
-                if is_removal || !Known::of(connection, &entry.run)?.removes(entry.generation) {
+                if is_removal || !RunEntries::of(connection, &entry.run)?.removes(entry.generation)
+                {
                     kept.push(entry);
                 }
             }
@@ -264,7 +262,7 @@ impl SegmentIndex {
 
     /// The archived generations of a run, in ascending order.
     pub fn generations(&self, run: &RunId) -> Result<Vec<u32>, Error> {
-        let known = self.read(|connection| Known::of(connection, run))?;
+        let known = self.read(|connection| RunEntries::of(connection, run))?;
         Ok(known
             .generations(ARCHIVE)
             .filter(|generation| !known.removes(*generation))
@@ -273,7 +271,7 @@ impl SegmentIndex {
 
     /// The last generation of a run that was archived, even if it has been removed since.
     pub fn last_generation(&self, run: &RunId) -> Result<Option<u32>, Error> {
-        let known = self.read(|connection| Known::of(connection, run))?;
+        let known = self.read(|connection| RunEntries::of(connection, run))?;
         Ok(known
             .generations(ARCHIVE)
             .chain(known.generations(REMOVAL))
@@ -286,7 +284,7 @@ impl SegmentIndex {
             let found = match index::get(connection, run)? {
                 Some(run) => Some((run.status, run.submitted_at)),
                 // The id of a removed run stays taken, and nothing else is known of it.
-                None => Known::of(connection, run)?
+                None => RunEntries::of(connection, run)?
                     .removes(0)
                     .then_some((RunStatus::Cancelled, WallTime::default())),
             };
@@ -379,9 +377,10 @@ impl SegmentIndex {
     pub fn set_applied(&self, removals: &[BodyKey]) -> Result<(), Error> {
         let sql = "UPDATE removals SET is_applied = true WHERE run = ? AND generation = ?";
         self.runs.database.write(|connection| {
-            let set =
-                |key: &BodyKey| execute(connection, sql, params![key.run.as_str(), key.generation]);
-            removals.iter().try_for_each(set)
+            for key in removals {
+                execute(connection, sql, params![key.run.as_str(), key.generation])?;
+            }
+            Ok(())
         })
     }
 
@@ -391,15 +390,15 @@ impl SegmentIndex {
 }
 
 /// The kinds and generations of the entries of one run.
-struct Known(BTreeSet<(u8, u32)>);
+struct RunEntries(BTreeSet<(u8, u32)>);
 
-impl Known {
-    fn of(connection: &Connection, run: &RunId) -> DatabaseResult<Known> {
+impl RunEntries {
+    fn of(connection: &Connection, run: &RunId) -> DatabaseResult<RunEntries> {
         let sql = "SELECT kind, generation FROM entries WHERE run = ?";
         query(connection, sql, [run.as_str()], |row| {
             Ok((row.get(0)?, row.get(1)?))
         })
-        .map(Known)
+        .map(RunEntries)
     }
 
     fn generations(&self, kind: u8) -> impl Iterator<Item = u32> {
@@ -414,36 +413,48 @@ impl Known {
     }
 }
 
+/// Whether [`SegmentIndex::load`] can skip [`apply_entry`] for an entry. If a run was retried or
+/// removed, it has another entry that is not plain, and applying that entry corrects its rows.
+fn is_plain(entry: &HistoryEntry) -> bool {
+    match entry.kind {
+        EntryKind::Archive { lacks_output, .. } => entry.generation == 0 && !lacks_output,
+        EntryKind::Output(_) => true,
+        EntryKind::OutputComplete | EntryKind::Removal(_) => false,
+    }
+}
+
 /// Returns the statements that create them again.
 fn drop_indexes(connection: &Connection) -> DatabaseResult<Vec<String>> {
     let sql = "SELECT name, sql FROM sqlite_schema WHERE type = 'index' AND sql IS NOT NULL";
     let indexes: Vec<(String, String)> =
         query(connection, sql, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
-    let drop = |(name, sql)| {
-        connection
-            .execute_batch(&format!("DROP INDEX {name}"))
-            .map(|()| sql)
-    };
-    Ok(indexes.into_iter().map(drop).collect::<Result<_, _>>()?)
+    let mut statements = Vec::new();
+    for (name, statement) in indexes {
+        connection.execute_batch(&format!("DROP INDEX {name}"))?;
+        statements.push(statement);
+    }
+    Ok(statements)
 }
 
-/// Of several rows for a run, the first stays: it is of the same generation, or of a later one.
+/// Creates the indexes, and deletes duplicate runs, which the unique indexes would reject. Of
+/// several rows for a run, the first stays: it is of the same generation, or of a later one.
 fn create_indexes(connection: &Connection, statements: &[String]) -> DatabaseResult<()> {
     let (unique, others): (Vec<_>, Vec<_>) = statements
         .iter()
         .partition(|statement| statement.contains("UNIQUE"));
-    others
-        .into_iter()
-        .try_for_each(|sql| connection.execute_batch(sql))?;
+    for sql in others {
+        connection.execute_batch(sql)?;
+    }
     connection.execute_batch(
         "WITH copies AS MATERIALIZED (SELECT number, id FROM runs WHERE id IN
             (SELECT run FROM entries INDEXED BY by_run WHERE kind = 0 GROUP BY run HAVING count(*) > 1))
          DELETE FROM runs WHERE number IN
             (SELECT number FROM copies EXCEPT SELECT min(number) FROM copies GROUP BY id)",
     )?;
-    Ok(unique
-        .into_iter()
-        .try_for_each(|sql| connection.execute_batch(sql))?)
+    for sql in unique {
+        connection.execute_batch(sql)?;
+    }
+    Ok(())
 }
 
 /// `derive` is called after each entry has been added.
@@ -498,7 +509,7 @@ fn add_segment(
 
 /// Updates the tables that are derived from the entries, which already have this one.
 fn apply_entry(connection: &Connection, entry: &HistoryEntry) -> DatabaseResult<()> {
-    let known = Known::of(connection, &entry.run)?;
+    let known = RunEntries::of(connection, &entry.run)?;
     let generation = entry.generation;
     let change = |sql| execute(connection, sql, params![entry.run.as_str(), generation]);
     let mark_segments = || {
@@ -540,9 +551,10 @@ fn drop_entries(connection: &Connection, segment: &str) -> DatabaseResult<()> {
         "DELETE FROM entries WHERE segment = (SELECT id FROM segments WHERE name = ?)",
         "DELETE FROM segments WHERE name = ?",
     ];
-    statements
-        .into_iter()
-        .try_for_each(|sql| execute(connection, sql, [segment]))
+    for sql in statements {
+        execute(connection, sql, [segment])?;
+    }
+    Ok(())
 }
 
 /// Deletes the derived rows whose entries were dropped and have not come back. False if a run now
@@ -565,12 +577,13 @@ fn drop_orphans(connection: &Connection) -> DatabaseResult<bool> {
     let sql = "SELECT DISTINCT run FROM dropped WHERE run NOT IN (SELECT id FROM runs)";
     let mut is_complete = true;
     for run in query::<_, Vec<_>>(connection, sql, [], |row| run_id(row, 0))? {
-        let known = Known::of(connection, &run)?;
+        let known = RunEntries::of(connection, &run)?;
         is_complete &= known
             .generations(ARCHIVE)
             .all(|generation| known.removes(generation));
     }
-    execute(connection, "DELETE FROM dropped", []).map(|()| is_complete)
+    execute(connection, "DELETE FROM dropped", [])?;
+    Ok(is_complete)
 }
 
 fn position(connection: &Connection) -> DatabaseResult<Option<HistoryPosition>> {

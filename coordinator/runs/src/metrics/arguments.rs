@@ -13,6 +13,8 @@ use dagmar_common::record::{AttemptRecord, FrameRecord, RunRecord};
 use dagmar_common::value::Value;
 use serde_json::Value as Json;
 
+use crate::recorded_inputs::initial_value;
+
 /// The text that is parsed to display one value.
 const PARSED_BYTES_MAX: usize = 1 << 20;
 /// The key of a value that is stored as a blob.
@@ -60,20 +62,17 @@ impl<'a> Arguments<'a> {
             let recorded = attempt.and_then(|attempt| attempt.parameter(name)).cloned();
             recorded.or_else(|| match task.argument(name)? {
                 StepArgument::Value { value, .. } => Some(value.clone()),
-                StepArgument::Parameter { from, .. } => values.get(from).cloned().or_else(|| {
-                    let mut initial = self.record.initial_parameters.iter();
-                    initial
-                        .find(|(name, _)| **name == **from)
-                        .map(|(_, value)| value.clone())
-                }),
+                StepArgument::Parameter { from, .. } => values
+                    .get(from)
+                    .or_else(|| initial_value(self.record, from))
+                    .cloned(),
             })
         };
 
         let with = || task.arguments.iter().flatten();
-        let named = with()
+        let named: Vec<_> = with()
             .map(StepArgument::name)
-            .filter(|name| !name.starts_with('_'));
-        let named: Vec<_> = named
+            .filter(|name| !name.starts_with('_'))
             .filter_map(|name| Some((name.to_owned(), display(&lookup(name)?, &lookup))))
             .collect();
 
@@ -131,7 +130,7 @@ pub(super) fn for_display(value: &Value) -> String {
 
 fn display(value: &Value, lookup: Lookup<'_>) -> String {
     let text = value.raw_json();
-    // An expression can name one parameter any number of times.
+    // An expression can name one parameter any number of times, so lookups count towards the limit.
     let parsed_bytes = Cell::new(text.len());
     let lookup = |name: &str| {
         let value = lookup(name)?;

@@ -60,8 +60,12 @@ pub fn stream(
             since,
         };
         let read = isolated(|| send_rows(run_log, &*logs, &request, path.as_deref(), &mut pages));
+        let last = match read {
+            Ok(()) => Ok(pages.page),
+            Err(error) => Err(error),
+        };
         // The reader may have gone away.
-        let _ = pages.sender.send(read.map(|()| pages.page));
+        let _ = pages.sender.send(last);
     })?;
     Ok(Box::new(receiver.into_iter()))
 }
@@ -77,11 +81,10 @@ fn send_rows(
     let RunLog {
         record, entries, ..
     } = run_log;
-    for (name, value) in record
-        .initial_parameters
-        .iter()
-        .filter(|(name, _)| !name.starts_with('_'))
-    {
+    for (name, value) in &record.initial_parameters {
+        if name.starts_with('_') {
+            continue;
+        }
         let json = arguments::for_display(&describe_references(value));
         pages.page.parameters_json.insert(name.to_string(), json);
     }
@@ -261,8 +264,7 @@ impl Pages {
         let points = row.metrics.iter().flat_map(|metric| &metric.points);
         let texts = points
             .map(|point| &point.value_json)
-            .chain(row.arguments_json.values());
-        let texts = texts
+            .chain(row.arguments_json.values())
             .chain(row.metrics.iter().map(|metric| &metric.last_json))
             .chain([&row.step]);
         self.bytes += texts.map(|text| ENTRY_BYTES + text.len()).sum::<usize>();

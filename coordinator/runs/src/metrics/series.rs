@@ -61,10 +61,10 @@ impl Series {
         while self.points.len() > limit {
             let bits = self.interval_bits;
             let mut keep = Vec::with_capacity(self.points.len());
-            for interval in self
+            let intervals = self
                 .points
-                .chunk_by(|a, b| a.index >> bits == b.index >> bits)
-            {
+                .chunk_by(|a, b| a.index >> bits == b.index >> bits);
+            for interval in intervals {
                 let notable = notable_points(interval);
                 keep.extend((0..interval.len()).map(|at| notable.contains(&Some(at))));
             }
@@ -74,7 +74,9 @@ impl Series {
             keep[last] = true;
             let mut keep = keep.into_iter();
             self.points.retain(|_| keep.next() == Some(true));
-            self.interval_bits += u32::from(self.points.len() > limit);
+            if self.points.len() > limit {
+                self.interval_bits += 1;
+            }
         }
     }
 }
@@ -99,10 +101,12 @@ fn notable_points(points: &[v1::MetricPoint]) -> [Option<usize>; 3] {
             other = other.or(Some(at));
             continue;
         };
-        low = low.filter(|(_, low)| *low <= number).or(Some((at, number)));
-        high = high
-            .filter(|(_, high)| *high >= number)
-            .or(Some((at, number)));
+        if low.is_none_or(|(_, low)| number < low) {
+            low = Some((at, number));
+        }
+        if high.is_none_or(|(_, high)| number > high) {
+            high = Some((at, number));
+        }
     }
     [low.map(|(at, _)| at), high.map(|(at, _)| at), other]
 }

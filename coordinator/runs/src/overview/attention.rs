@@ -1,4 +1,4 @@
-//! What needs somebody's attention.
+//! What needs attention: approvals, failed, late and interrupted runs, and blocked pipelines.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -25,9 +25,14 @@ const ITEMS_PER_KIND: usize = 20;
 const FAILURE_PERIOD: Span = Span::from_secs(7 * 86_400);
 
 /// Identifies one generation of a run, even if the id of a removed run is used again.
-type Generation = (RunId, u32, WallTime);
+#[derive(PartialEq, Eq, Hash)]
+struct Generation {
+    run_id: RunId,
+    number: u32,
+    submitted_at: WallTime,
+}
 
-/// What takes a run log to find out, and never changes. Each call drops the entries that it does
+/// A cache of immutable facts that are read from run logs. Each call drops the entries that it does
 /// not use.
 #[derive(Default)]
 pub(super) struct RunFacts {
@@ -159,7 +164,11 @@ impl<B: RunBackend> Overview<B> {
             let key = generation(run);
             if let Some(deadline) = known.remove(&key).or_else(|| found.remove(&run.run_id)) {
                 facts.deadlines.insert(key, deadline);
-                late.extend(deadline.filter(|time| *time <= now).map(|time| (run, time)));
+                if let Some(time) = deadline
+                    && time <= now
+                {
+                    late.push((run, time));
+                }
             }
         }
         late.sort_by_key(|(_, deadline)| Reverse(*deadline));
@@ -221,7 +230,11 @@ fn question(reason: &Explanation) -> String {
 }
 
 fn generation(run: &RunSummary) -> Generation {
-    (run.run_id.clone(), run.generation, run.submitted_at)
+    Generation {
+        run_id: run.run_id.clone(),
+        number: run.generation,
+        submitted_at: run.submitted_at,
+    }
 }
 
 fn item(kind: AttentionKind, run: &RunSummary, message: String) -> AttentionItem {

@@ -56,7 +56,7 @@ enum StepSource {
         archive: Box<Archive>,
         loaded: OnceCell<Steps>,
     },
-    /// A run log can be read only once.
+    /// The steps of a run log, loaded up front because its entries can be read only once.
     Loaded(Steps),
 }
 
@@ -114,7 +114,12 @@ impl<'a> RecordedRun<'a> {
             StepSource::Archive { archive, .. } => {
                 crate::steps::for_each_step(archive.entries(), |step| visit(&step))
             }
-            StepSource::Loaded(steps) => steps.iter().try_for_each(visit),
+            StepSource::Loaded(steps) => {
+                for step in steps.iter() {
+                    visit(step)?;
+                }
+                Ok(())
+            }
         }
     }
 

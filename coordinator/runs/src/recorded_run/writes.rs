@@ -145,14 +145,11 @@ impl WriteIndex {
         inside.flat_map(move |(other, writes)| {
             let is_exact = other == path;
             writes.iter().map(move |write| {
-                (
-                    write,
-                    if is_exact {
-                        &write.state
-                    } else {
-                        &FileState::Directory
-                    },
-                )
+                if is_exact {
+                    (write, &write.state)
+                } else {
+                    (write, &FileState::Directory)
+                }
             })
         })
     }

@@ -87,11 +87,10 @@ pub(super) fn possible_writes(
 ) -> Result<HashSet<(PathBuf, Digest)>, Error> {
     let replaced = &context.replaced_snapshots;
     let mut writes = HashSet::new();
-    for (index, before) in replaced
-        .iter()
-        .enumerate()
-        .filter(|(_, before)| !before.has_all_writes)
-    {
+    for (index, before) in replaced.iter().enumerate() {
+        if before.has_all_writes {
+            continue;
+        }
         let after = replaced
             .get(index + 1)
             .map_or(context.snapshot(), |next| next.snapshot);

@@ -237,16 +237,9 @@ fn restore_changed(
     submission: &mut Submission,
     recorded_inputs: &[String],
 ) -> Result<Vec<String>, Error> {
-    let parse = |text: &String| {
-        PathPattern::new(text).map_err(|reason| {
-            let message = format!("invalid pattern of recorded inputs `{}`", sanitize(text));
-            Error::new(Code::Usage, message).with_detail(reason.to_string())
-        })
-    };
-
     let patterns = recorded_inputs
         .iter()
-        .map(parse)
+        .map(|text| parse_input_pattern(text))
         .collect::<Result<Vec<_>, _>>()?;
     let graph = submission.decode_graph()?;
     let context = &mut submission.context;
@@ -267,6 +260,13 @@ fn restore_changed(
         files.add_inputs(recording, Some(&recorded))?;
     }
     files.install(backend, recording, &graph, context)
+}
+
+fn parse_input_pattern(text: &str) -> Result<PathPattern, Error> {
+    PathPattern::new(text).map_err(|reason| {
+        let message = format!("invalid pattern of recorded inputs `{}`", sanitize(text));
+        Error::new(Code::Usage, message).with_detail(reason.to_string())
+    })
 }
 
 /// Makes a retry use the recorded code. A run that ran in place gets a fresh directory if it asks
@@ -309,8 +309,8 @@ pub(crate) fn use_recorded_code(
     Ok(())
 }
 
-/// Removes the places to which a run is delivered. Those in somebody else's record are not the
-/// caller's choice: they can be any address, with the caller's credentials, or any local directory.
+/// Removes the places to which a run is delivered. Another user's record could name any local
+/// directory, or any address, which would then be contacted with the caller's credentials.
 pub fn remove_destinations(context: &mut RunContext) {
     context.tracker = None;
     context.notifier = None;
@@ -374,18 +374,21 @@ pub fn check_not_reproduction(record: &RunRecord) -> Result<(), Error> {
 
 /// Follows the blobs that the context of a reproduction or of a fresh directory names.
 pub(crate) fn follow(references: &mut References<'_>, context: &RunContext) -> Result<(), Error> {
-    let files = context
-        .fresh_directory
-        .iter()
-        .flat_map(|directory| [directory.files, directory.outside_files]);
-    files.flatten().try_for_each(|root| references.tree(root))?;
-    let results = context
-        .reproduction
-        .as_ref()
-        .and_then(|reproduction| reproduction.recorded_results);
-    results
-        .into_iter()
-        .try_for_each(|blob| references.recorded_results(blob))
+    if let Some(directory) = &context.fresh_directory {
+        if let Some(root) = directory.files {
+            references.tree(root)?;
+        }
+        if let Some(root) = directory.outside_files {
+            references.tree(root)?;
+        }
+    }
+
+    if let Some(reproduction) = &context.reproduction
+        && let Some(blob) = reproduction.recorded_results
+    {
+        references.recorded_results(blob)?;
+    }
+    Ok(())
 }
 
 fn remove_tracking(graph: &mut Graph, context: &RunContext) {

@@ -30,7 +30,7 @@ pub(super) struct OutsideFiles<'a> {
     working_tree: PathBuf,
     /// What steps found before the run wrote it.
     inputs: BTreeMap<TracedPath, FileState>,
-    /// Those that an untraced step may have written first, and would write again.
+    /// The inputs that an untraced step may have written first, and would write again.
     possible_results: HashSet<TracedPath>,
     /// The paths that steps looked at before the run wrote them.
     overwritten_inputs: BTreeSet<TracedPath>,
@@ -42,8 +42,8 @@ pub(super) struct OutsideFiles<'a> {
 }
 
 impl<'a> OutsideFiles<'a> {
-    /// Those of the steps that may run. None on a cluster: only the report can tell what its
-    /// workers have.
+    /// Collects the outside files of the steps that may run. None on a cluster: only the report can
+    /// tell what its workers have.
     pub fn of(
         backend: &impl RunBackend,
         recording: &'a RecordedRun<'a>,
@@ -92,8 +92,11 @@ impl<'a> OutsideFiles<'a> {
             follows_untraced |= step.complete_trace().is_none();
             let Some(trace) = &step.trace else { continue };
 
-            let mode = recording.graph.task_at(&step.node.path).zip(reproduction);
-            let mode = mode.and_then(|(task, reproduction)| task.replay_mode(reproduction));
+            let mode = recording
+                .graph
+                .task_at(&step.node.path)
+                .zip(reproduction)
+                .and_then(|(task, reproduction)| task.replay_mode(reproduction));
             if mode.is_none_or(|mode| mode == ReplayMode::IfUnaffected) {
                 let mut shared = Vec::new();
                 if visited.insert(trace.shared_inputs) {
@@ -161,11 +164,11 @@ impl<'a> OutsideFiles<'a> {
         let recording = self.recording;
         let record = &self.recording.record;
         let run = &record.run_id;
-        let seen = self
+        let places = self
             .overwritten_inputs
             .iter()
             .flat_map(|path| self.places(path));
-        let seen = names(seen.filter(|place| place.is_file()));
+        let seen = names(places.filter(|place| place.is_file()));
         if !seen.is_empty() {
             let message = format!("steps would see files that {run} wrote: {seen}");
             return Err(Error::new(Code::FilesMissing, message)
@@ -173,15 +176,16 @@ impl<'a> OutsideFiles<'a> {
                 .with_help("move them away, then try again"));
         }
 
-        let missing = self.data().filter(|(path, content)| {
+        let mut missing = Vec::new();
+        for (path, content) in self.data() {
             let is_restored = self.stored.contains(&content.hash) && self.beside(path).is_some();
-            !is_restored
-                && !self.possible_results.contains(*path)
+            if !is_restored
+                && !self.possible_results.contains(path)
                 && !self.places(path).any(|place| place.exists())
-        });
-        let mut missing: Vec<String> = missing
-            .map(|(path, content)| self.describe(path, content.hash))
-            .collect();
+            {
+                missing.push(self.describe(path, content.hash));
+            }
+        }
         if record.context.code_snapshot.is_none() {
             let snapshot = load_snapshot(backend, recording, recording.last_snapshot())?;
             let credentials = self
@@ -239,13 +243,10 @@ impl<'a> OutsideFiles<'a> {
         };
         let mut restored = BTreeMap::new();
         let mut absent = Vec::new();
-        for (path, content) in self
-            .data()
-            .filter(|(_, content)| self.stored.contains(&content.hash))
-        {
-            if let Some(place) = self
-                .beside(path)
-                .filter(|place| !self.has(place, content.hash))
+        for (path, content) in self.data() {
+            if self.stored.contains(&content.hash)
+                && let Some(place) = self.beside(path)
+                && !self.has(&place, content.hash)
             {
                 if !path.as_path().exists() {
                     absent.push(self.describe(path, content.hash));
@@ -254,7 +255,36 @@ impl<'a> OutsideFiles<'a> {
             }
         }
 
-        // Each link is as high up as the project and the restored files allow.
+        directory.outside_links = self.links(&restored);
+
+        let entries: Vec<Entry> = restored
+            .into_iter()
+            .filter_map(|(place, content)| {
+                let path = place.strip_prefix("/").ok()?.to_owned();
+                Some(Entry {
+                    path: path.into(),
+                    kind: EntryKind::File(content),
+                })
+            })
+            .collect();
+        if !entries.is_empty() {
+            let tree = Tree::new(entries)?;
+            backend.store_blobs(&mut |sink| {
+                let stored = tree.clone().store_listing(sink)?;
+                directory.outside_files = Some(stored.reference.root);
+                Ok(())
+            })?;
+        }
+
+        let absent = list(absent);
+        Ok((!absent.is_empty()).then(|| {
+            format!("steps find the stored copies of these files only by relative paths: {absent}")
+        }))
+    }
+
+    /// The paths that are linked into the surroundings of the fresh directory, relative to `/`.
+    /// Each link is as high up as the project and the restored files allow.
+    fn links(&self, restored: &BTreeMap<PathBuf, FileContent>) -> Vec<String> {
         let restored_paths = restored.keys().chain([&self.working_tree]);
         let taken: HashSet<&Path> = restored_paths.flat_map(|path| path.ancestors()).collect();
         let used = self.inputs.keys().chain(self.results.keys().copied());
@@ -267,28 +297,7 @@ impl<'a> OutsideFiles<'a> {
             let text = link.strip_prefix("/").ok()?.to_str()?;
             link.exists().then(|| text.to_owned())
         });
-        directory.outside_links = Vec::from_iter(links.collect::<BTreeSet<_>>());
-
-        let entries = restored.into_iter().filter_map(|(place, content)| {
-            let path = place.strip_prefix("/").ok()?.to_owned();
-            Some(Entry {
-                path: path.into(),
-                kind: EntryKind::File(content),
-            })
-        });
-        let entries: Vec<Entry> = entries.collect();
-        if !entries.is_empty() {
-            let tree = Tree::new(entries)?;
-            backend.store_blobs(&mut |sink| {
-                let stored = tree.clone().store_listing(sink);
-                stored.map(|stored| directory.outside_files = Some(stored.reference.root))
-            })?;
-        }
-
-        let absent = list(absent);
-        Ok((!absent.is_empty()).then(|| {
-            format!("steps find the stored copies of these files only by relative paths: {absent}")
-        }))
+        Vec::from_iter(links.collect::<BTreeSet<_>>())
     }
 
     /// The inputs that are data, as the catalog would have them.
@@ -379,11 +388,11 @@ pub(super) fn is_data(context: &RunContext, path: &TracedPath) -> bool {
 
 /// The way from the project of a run to an absolute path: how many levels up, and then down.
 fn relative_path<'p>(context: &RunContext, path: &'p Path) -> Option<(usize, &'p Path)> {
-    let bases = Path::new(&context.project_directory)
+    Path::new(&context.project_directory)
         .ancestors()
-        .enumerate();
-    let mut bases = bases.filter(|(_, base)| base.is_absolute());
-    bases.find_map(|(levels, base)| Some((levels, path.strip_prefix(base).ok()?)))
+        .enumerate()
+        .filter(|(_, base)| base.is_absolute())
+        .find_map(|(levels, base)| Some((levels, path.strip_prefix(base).ok()?)))
 }
 
 fn names(paths: impl Iterator<Item = PathBuf>) -> String {

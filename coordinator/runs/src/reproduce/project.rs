@@ -97,11 +97,10 @@ impl<'a> ProjectFiles<'a> {
     pub fn take_from(&mut self, snapshot: &Tree, patterns: &[PathPattern]) {
         let matches = |path: &Path| patterns.iter().any(|pattern| pattern.matches(path));
         self.entries.retain(|path, _| !matches(path));
-        for entry in snapshot
-            .entries()
-            .iter()
-            .filter(|entry| matches(&entry.path))
-        {
+        for entry in snapshot.entries() {
+            if !matches(&entry.path) {
+                continue;
+            }
             self.insert(&entry.path, entry.kind.clone());
             self.required.insert(entry.path.to_path_buf());
         }
@@ -174,12 +173,11 @@ impl<'a> ProjectFiles<'a> {
     pub fn add_writes(&mut self, step: &RecordedTask) -> Result<(), Error> {
         if let Some(trace) = &step.trace {
             let stored = self.load_tree(trace.written_files)?;
-            for write in trace
-                .writes
-                .iter()
-                .filter(|write| is_plain_path(write.path.as_path()))
-            {
+            for write in &trace.writes {
                 let path = write.path.as_path();
+                if !is_plain_path(path) {
+                    continue;
+                }
                 match entry_kind(&write.state) {
                     Some(kind) => self.insert(path, locate(kind, path, [&stored])),
                     None if write.state == FileState::Absent => self.remove(path),
@@ -188,12 +186,10 @@ impl<'a> ProjectFiles<'a> {
             }
         }
 
-        for entry in step
-            .artifacts
-            .iter()
-            .filter(|entry| is_plain_path(&entry.path))
-        {
-            self.insert(&entry.path, entry.kind.clone());
+        for entry in &step.artifacts {
+            if is_plain_path(&entry.path) {
+                self.insert(&entry.path, entry.kind.clone());
+            }
         }
         Ok(())
     }
@@ -246,9 +242,9 @@ impl<'a> ProjectFiles<'a> {
 
         let tree = Tree::new(entries)?;
         backend.store_blobs(&mut |sink| {
-            tree.clone()
-                .store_listing(sink)
-                .map(|stored| directory.files = Some(stored.reference.root))
+            let stored = tree.clone().store_listing(sink)?;
+            directory.files = Some(stored.reference.root);
+            Ok(())
         })?;
         if working_tree.is_some() {
             let paths = self.credentials.iter().filter_map(|path| path.to_str());
@@ -297,16 +293,13 @@ impl<'a> ProjectFiles<'a> {
             let is_empty = file.size == 0 && file.hash == Digest::of(b"");
             is_empty || file.blob().is_some_and(|blob| !lost.contains(&blob))
         };
-        let others: Vec<Digest> = contents()
+        let mut by_hash: Vec<Digest> = contents()
             .filter(|file| !is_stored(file))
             .map(|file| file.hash)
             .collect();
-        let absent = blobs::missing(backend, &others)?;
-        let others: Vec<Digest> = others
-            .into_iter()
-            .filter(|hash| !absent.contains(hash))
-            .collect();
-        let sizes: BTreeMap<Digest, u64> = backend.blob_sizes(&others)?.into_iter().collect();
+        let absent = blobs::missing(backend, &by_hash)?;
+        by_hash.retain(|hash| !absent.contains(hash));
+        let sizes: BTreeMap<Digest, u64> = backend.blob_sizes(&by_hash)?.into_iter().collect();
         let hashes = FileHashes::default();
         let mut unavailable = Vec::new();
         self.entries.retain(|path, kind| {
@@ -396,7 +389,7 @@ fn found_entries(Input { path, observed }: &Input) -> Vec<(PathBuf, Option<Entry
         Observation::State(FileState::Credential(_)) => vec![own(None)],
         Observation::State(state) => Vec::from_iter(entry_kind(state).map(Some).map(own)),
         Observation::Module(hash) => {
-            // The size is that of the file that is found under this hash.
+            // A trace lacks the size of a module. It is filled in when the content is found.
             let state = FileState::File {
                 hash: *hash,
                 size: 0,
@@ -405,8 +398,11 @@ fn found_entries(Input { path, observed }: &Input) -> Vec<(PathBuf, Option<Entry
             vec![own(entry_kind(&state))]
         }
         Observation::Listing(listing) => {
-            let children = listing.names.iter().filter(|name| name.is_directory());
-            let children = children.map(|name| path.as_path().join(name.as_os_str()));
+            let children = listing
+                .names
+                .iter()
+                .filter(|name| name.is_directory())
+                .map(|name| path.as_path().join(name.as_os_str()));
             let itself = (!listing.may_be_absent).then(|| path.as_path().to_owned());
             itself
                 .into_iter()
@@ -477,13 +473,16 @@ fn file_content(kind: &EntryKind) -> Option<&FileContent> {
 /// The files of the project from which the secrets of steps are read.
 fn secret_files(graph: &Graph) -> impl Iterator<Item = PathBuf> {
     let secrets = graph.tasks.iter().flat_map(|task| task.secrets.all());
-    let paths = secrets.filter_map(|(source, name)| match source {
-        SecretSource::Dotenv { file } => Some(PathBuf::from(file)),
-        SecretSource::Files { folder } if !folder.is_empty() => Some(Path::new(folder).join(name)),
-        _ => None,
-    });
-    let paths = paths.map(|path| path.iter().filter(|name| *name != ".").collect::<PathBuf>());
-    paths.filter(|path| is_plain_path(path))
+    secrets
+        .filter_map(|(source, name)| match source {
+            SecretSource::Dotenv { file } => Some(PathBuf::from(file)),
+            SecretSource::Files { folder } if !folder.is_empty() => {
+                Some(Path::new(folder).join(name))
+            }
+            _ => None,
+        })
+        .map(|path| path.iter().filter(|name| *name != ".").collect::<PathBuf>())
+        .filter(|path| is_plain_path(path))
 }
 
 fn missing_inputs_error(recording: &RecordedRun<'_>, missing: &[PathBuf]) -> Error {

@@ -9,7 +9,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_api::RunAccess;
-use dagmar_common::code_identity;
 use dagmar_common::context::Reproduction;
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error};
@@ -33,7 +32,7 @@ use super::{list, load_snapshot};
 use crate::recorded_inputs::if_available;
 use crate::recorded_run::{RecordedRun, RecordedTask};
 use crate::retry::not_ended_error;
-use crate::{RunBackend, Runs, diff, environments};
+use crate::{RunBackend, Runs, diff, environments, images};
 
 /// The limit of each list in a report.
 const ITEMS_MAX: usize = 1_000;
@@ -82,20 +81,7 @@ pub(crate) fn report(
     };
     let has_outputs = comparison.compare_steps(working_tree.as_deref())?;
     if !has_outputs.is_empty() {
-        let [before, after] = [&old, &new].map(|side| stdout_checksums(runs, side, &has_outputs));
-        let checksums = before.ok().zip(after.ok());
-        for (path, has_outputs) in &has_outputs {
-            let is_same = checksums
-                .as_ref()
-                .map(|(old, new)| old.get(path) == new.get(path));
-            let caveat = match (has_outputs, is_same) {
-                (true, Some(false)) => Caveat::OtherStdout,
-                (true, _) => continue,
-                (false, Some(true)) => Caveat::NoOutputs(Evidence::SameLog),
-                (false, _) => Caveat::NoOutputs(Evidence::DifferentLog),
-            };
-            comparison.add(path, caveat);
-        }
+        comparison.compare_stdout(runs, &has_outputs);
     }
     Ok(comparison.finish())
 }
@@ -120,7 +106,7 @@ struct ReplayedStep<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// Adds the written files and the caveats of all steps. Returns those whose stdout is to be
+    /// Adds the written files and the caveats of all steps. Returns the steps whose stdout is to be
     /// compared, and whether each has outputs.
     fn compare_steps(
         &mut self,
@@ -158,9 +144,8 @@ impl<'a> Comparison<'a> {
                 .is_some_and(|mode| mode != ReplayMode::IfUnaffected);
             if status.is_some() || never_runs {
                 // Its outputs are copies, which must not count as reproduced.
-                self.outputs[position]
-                    .1
-                    .retain(|(_, output)| matches!(output, OutputComparison::Different(_)));
+                let (_, outputs) = &mut self.outputs[position];
+                outputs.retain(|(_, output)| matches!(output, OutputComparison::Different(_)));
                 replayed.push(ReplayedStep { step, task, status });
                 audit.skip(step);
                 continue;
@@ -172,7 +157,7 @@ impl<'a> Comparison<'a> {
             }
             let Some(original) = original else { continue };
             let files = self.compare_writes(task, original, step);
-            let outputs = &mut self.outputs[position].1;
+            let (_, outputs) = &mut self.outputs[position];
             add_new_outputs(outputs, files);
             let has_outputs = outputs.iter().any(|(name, _)| name != STATE) || has_files(step);
 
@@ -195,6 +180,24 @@ impl<'a> Comparison<'a> {
         }
         self.flag_replayed(replayed)?;
         Ok(printing)
+    }
+
+    /// Adds caveats about what steps have printed. `steps` says whether each step has outputs.
+    fn compare_stdout(&mut self, runs: &dyn RunAccess, steps: &BTreeMap<Arc<str>, bool>) {
+        let [before, after] = [self.old, self.new].map(|side| stdout_checksums(runs, side, steps));
+        let checksums = before.ok().zip(after.ok());
+        for (path, has_outputs) in steps {
+            let is_same = checksums
+                .as_ref()
+                .map(|(old, new)| old.get(path) == new.get(path));
+            let caveat = match (has_outputs, is_same) {
+                (true, Some(false)) => Caveat::OtherStdout,
+                (true, _) => continue,
+                (false, Some(true)) => Caveat::NoOutputs(Evidence::SameLog),
+                (false, _) => Caveat::NoOutputs(Evidence::DifferentLog),
+            };
+            self.add(path, caveat);
+        }
     }
 
     /// The index of each step in `outputs`.
@@ -237,12 +240,8 @@ impl<'a> Comparison<'a> {
         let mut unrecorded = Vec::new();
         let mut unrepeated = Vec::new();
         let mut added = Vec::new();
-        for file in before
-            .keys()
-            .chain(after.keys())
-            .copied()
-            .collect::<BTreeSet<_>>()
-        {
+        let files: BTreeSet<_> = before.keys().chain(after.keys()).copied().collect();
+        for file in files {
             if artifacts.contains(file.as_path()) {
                 continue;
             }
@@ -300,12 +299,12 @@ impl<'a> Comparison<'a> {
             let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
             let changed = names
                 .into_iter()
-                .filter(|name| before.get(*name) != after.get(*name));
-            let changed = changed.map(|name| {
-                let [old, new] =
-                    [&before, &after].map(|side| side.get(name).map_or("none", String::as_str));
-                format!("{} {old} → {new}", name.1)
-            });
+                .filter(|name| before.get(*name) != after.get(*name))
+                .map(|name| {
+                    let [old, new] =
+                        [&before, &after].map(|side| side.get(name).map_or("none", String::as_str));
+                    format!("{} {old} → {new}", name.text)
+                });
             self.add_list(path, Caveat::Environment, changed);
         }
 
@@ -323,8 +322,8 @@ impl<'a> Comparison<'a> {
         let parts = before
             .key
             .differences(&after.key)
-            .filter(|part| part.is_salted());
-        let parts = parts.filter(|part| has_all || before.key.parts.contains_key(part));
+            .filter(|part| part.is_salted())
+            .filter(|part| has_all || before.key.parts.contains_key(part));
         self.add_list(path, Caveat::Variables, parts.map(KeyPart::to_string));
         Ok(())
     }
@@ -633,13 +632,26 @@ fn describe(state: &FileState) -> String {
     }
 }
 
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SoftwareName {
+    is_package: bool,
+    text: String,
+}
+
+impl SoftwareName {
+    fn platform(text: &str) -> Self {
+        SoftwareName {
+            is_package: false,
+            text: text.to_owned(),
+        }
+    }
+}
+
 /// The versions of a step's software by name, with packages sorted last.
-fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<(bool, String), String> {
+fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<SoftwareName, String> {
     let mut versions = BTreeMap::new();
-    let mut add = |name: &str, version| versions.insert((false, name.to_owned()), version);
-    let is_image = |key: &str| OutputKind::CodeIdentity.name_in(key) == Some(code_identity::IMAGE);
-    if let Some((_, image)) = node.outputs.iter().find(|(key, _)| is_image(key)) {
-        add("image", image.unquoted());
+    if let Some(image) = images::image_of(node) {
+        versions.insert(SoftwareName::platform("image"), image);
     }
 
     if let Some(HostEnvironment {
@@ -649,16 +661,17 @@ fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<(bool,
         ..
     }) = host
     {
-        add("OS", os);
-        add("architecture", architecture);
+        versions.insert(SoftwareName::platform("OS"), os);
+        versions.insert(SoftwareName::platform("architecture"), architecture);
         if let Some(python) = python {
-            add("Python", python.version);
-            versions.extend(
-                python
-                    .packages
-                    .into_iter()
-                    .map(|(name, version)| ((true, name), version)),
-            );
+            versions.insert(SoftwareName::platform("Python"), python.version);
+            for (text, version) in python.packages {
+                let name = SoftwareName {
+                    is_package: true,
+                    text,
+                };
+                versions.insert(name, version);
+            }
         }
     }
     versions

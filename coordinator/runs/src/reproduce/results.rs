@@ -114,8 +114,11 @@ pub(super) fn collect(
 
     if !results.steps.is_empty() {
         let outputs = steps.iter().flat_map(|node| &node.outputs);
-        let values = record.initial_parameters.iter().chain(outputs);
-        let values = values.filter(|(key, _)| !OutputKind::of(key).is_log_only());
+        let values = record
+            .initial_parameters
+            .iter()
+            .chain(outputs)
+            .filter(|(key, _)| !OutputKind::of(key).is_log_only());
         results.known_values = values.map(|(key, value)| fingerprint(key, value)).collect();
     }
     Ok(results)
@@ -137,12 +140,12 @@ fn result_of(node: &NodeRecord) -> Option<RecordedStep> {
     let outputs = node
         .outputs
         .iter()
-        .filter(|(key, _)| !OutputKind::CacheStatus.matches(key));
-    let outputs = outputs.map(|(key, value)| OutputValue {
-        key: key.clone(),
-        value: value.clone(),
-        source: node.source_of(key),
-    });
+        .filter(|(key, _)| !OutputKind::CacheStatus.matches(key))
+        .map(|(key, value)| OutputValue {
+            key: key.clone(),
+            value: value.clone(),
+            source: node.source_of(key),
+        });
     let inputs = attempt
         .map(|attempt| fingerprints(&attempt.parameters))
         .unwrap_or_default();

@@ -68,7 +68,7 @@ pub(crate) struct Findings {
     pub unchecked_secrets: BTreeSet<String>,
 }
 
-/// `graph` is that of the submission.
+/// Compares a run with a submission. `graph` is the decoded graph of the submission.
 pub(crate) fn find(
     backend: &impl RunBackend,
     run: &RecordedRun<'_>,
@@ -145,7 +145,7 @@ struct StepReview<'a> {
     tree: Option<&'a dyn WorkingTree>,
     images: ImagesByName,
     traces: TraceCheck<'a>,
-    /// That of the submission.
+    /// The code snapshot of the submission.
     snapshot: Option<&'a Tree>,
     snapshots: Snapshots<'a>,
     changed_sources: HashMap<(&'a Task, Option<Digest>), bool>,
@@ -153,7 +153,7 @@ struct StepReview<'a> {
     changed_variables: HashMap<(&'a Task, Digest), Vec<KeyPart>>,
     changed_inputs: BTreeMap<Arc<str>, Vec<PlanReason>>,
     used_values: BTreeMap<String, UsedValues>,
-    /// Those with which the submission's files are compared for the user.
+    /// The snapshots with which the submission's files are compared for the user.
     earlier_snapshots: BTreeSet<Digest>,
     findings: Findings,
 }
@@ -362,23 +362,23 @@ impl<'a> StepReview<'a> {
             .cache
             .as_ref()
             .is_some_and(|cache| cache.allows_network());
-        let network = match trace.connections.first() {
-            Some(address) if !allows_network => Some(format!("the step connected to {address}")),
-            _ => None,
-        };
-        let compare = |tree: &dyn WorkingTree| {
-            tree.changed_variables(self.submission, task, &trace.key, self.secrets)
-        };
-        let known = self
+        let mut reasons = Vec::new();
+        if !allows_network && let Some(address) = trace.connections.first() {
+            reasons.push(format!("the step connected to {address}"));
+        }
+
+        let changed = self
             .changed_variables
-            .entry((task, trace.key.digest(KeyPart::is_salted)));
-        let variables = known.or_insert_with(|| self.tree.map(compare).unwrap_or_default());
-        let variables = variables.iter().map(|part| format!("{part} changed"));
-        network
-            .into_iter()
-            .chain(variables)
-            .map(PlanReason::NotCacheable)
-            .collect()
+            .entry((task, trace.key.digest(KeyPart::is_salted)))
+            .or_insert_with(|| match self.tree {
+                Some(tree) => {
+                    tree.changed_variables(self.submission, task, &trace.key, self.secrets)
+                }
+                None => Vec::new(),
+            });
+        reasons.extend(changed.iter().map(|part| format!("{part} changed")));
+
+        reasons.into_iter().map(PlanReason::NotCacheable).collect()
     }
 }
 
@@ -404,17 +404,16 @@ fn file_changed(change: &Change) -> PlanReason {
     PlanReason::FileChanged { path, change }
 }
 
-/// Only the cache knows the age of a result that a step has not computed itself.
+/// Whether a result may be older than the `ttl` of its task. Any cache hit may, because only the
+/// cache knows when it was computed.
 fn may_have_expired(step: &NodeRecord, task: &Task) -> bool {
-    task.cache
-        .as_ref()
-        .and_then(|cache| cache.ttl)
-        .is_some_and(|ttl| {
-            matches!(
-                CacheStatus::find(&step.outputs),
-                Some(CacheStatus::Hit { .. })
-            ) || period_of(step).start().0.saturating_add_unsigned(ttl.0) <= clock::wall().0
-        })
+    let Some(ttl) = task.cache.as_ref().and_then(|cache| cache.ttl) else {
+        return false;
+    };
+    if let Some(CacheStatus::Hit { .. }) = CacheStatus::find(&step.outputs) {
+        return true;
+    }
+    period_of(step).start().0.saturating_add_unsigned(ttl.0) <= clock::wall().0
 }
 
 /// The steps whose files are no longer as the run left them, and cannot be restored.
@@ -448,32 +447,15 @@ fn changed_files(
     root: Option<&Path>,
 ) -> Vec<Difference> {
     let context = &record.context;
-    let pipelines = context.definition_files();
-    let pipelines: BTreeSet<_> = pipelines
+    let pipelines: BTreeSet<_> = context
+        .definition_files()
         .map(|file| without_dots(Path::new(file)))
         .collect();
 
-    // Nothing records the files that an untraced step creates in place without storing them.
-    let appeared_during_run = |path: &Path| {
-        let modified =
-            root.and_then(|root| fs::symlink_metadata(root.join(path)).ok()?.modified().ok());
-        let ended = record.ended_at.and_then(|at| u64::try_from(at.0).ok());
-        let ended = ended.map(|micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros));
-        context.code_snapshot.is_none()
-            && earlier.iter().any(|snapshot| snapshot.get(path).is_none())
-            && modified
-                .zip(ended)
-                .is_some_and(|(modified, ended)| modified <= ended)
-    };
-
     let mut changed = BTreeMap::new();
     for old in earlier {
-        for path in old
-            .entries()
-            .iter()
-            .chain(current.entries())
-            .map(|entry| &*entry.path)
-        {
+        for entry in old.entries().iter().chain(current.entries()) {
+            let path = &*entry.path;
             let states =
                 [&**old, current].map(|tree| tree.get(path).map_or(FileState::Absent, state_of));
             if states[0] == states[1] || states.contains(&FileState::Directory) {
@@ -482,7 +464,10 @@ fn changed_files(
             let is_written = written
                 .states_at(&TracedPath::new(path))
                 .any(|(_, state)| *state == states[1]);
-            if !is_written && !pipelines.contains(path) && !appeared_during_run(path) {
+            if !is_written
+                && !pipelines.contains(path)
+                && !appeared_during_run(record, earlier, root, path)
+            {
                 changed.entry(path).or_insert(states);
             }
         }
@@ -503,6 +488,27 @@ fn changed_files(
         .collect();
     files.sort_by_key(|file| file.values.each_ref().map(Option::is_none));
     files
+}
+
+/// Whether a new file in the working tree was last modified before the run ended. That time is the
+/// only sign that an untraced step has created the file without storing it.
+fn appeared_during_run(
+    record: &RunRecord,
+    earlier: &[Rc<Tree>],
+    root: Option<&Path>,
+    path: &Path,
+) -> bool {
+    let modified =
+        root.and_then(|root| fs::symlink_metadata(root.join(path)).ok()?.modified().ok());
+    let ended = record
+        .ended_at
+        .and_then(|at| u64::try_from(at.0).ok())
+        .map(|micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros));
+    record.context.code_snapshot.is_none()
+        && earlier.iter().any(|snapshot| snapshot.get(path).is_none())
+        && modified
+            .zip(ended)
+            .is_some_and(|(modified, ended)| modified <= ended)
 }
 
 /// The parameters that differ between two runs. Where their data is stored does not count.

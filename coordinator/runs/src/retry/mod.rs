@@ -62,16 +62,17 @@ pub fn retry(
         generation: next.generation,
         steps: next.plan.steps.encode_steps(),
     };
-    match backend.start(
-        RunLaunch {
-            submission: next.submission,
-            import: Some(import),
-        },
-        mode,
-    ) {
+    let launch = RunLaunch {
+        submission: next.submission,
+        import: Some(import),
+    };
+    match backend.start(launch, mode) {
         Ok(started) => {
-            if has_callers_pipeline && let Some(tree) = backend.working_tree() {
-                warnings.extend(tree.make_own(&run).err().map(|error| error.to_string()));
+            if has_callers_pipeline
+                && let Some(tree) = backend.working_tree()
+                && let Err(error) = tree.make_own(&run)
+            {
+                warnings.push(error.to_string());
             }
             warnings.extend(started.warnings);
             Ok(StartedRun {

@@ -232,13 +232,10 @@ pub fn check_results_exist(
     };
 
     // Reading a corrupt blob removes it, so a second search names the result that has lost it.
-    let lost = find().or_else(|error| {
-        if error.code == Code::Damaged {
-            find()
-        } else {
-            Err(error)
-        }
-    })?;
+    let lost = match find() {
+        Err(error) if error.code == Code::Damaged => find()?,
+        found => found?,
+    };
     let results: BTreeSet<_> = lost
         .into_iter()
         .map(|result| (&*result.step, result_name(result)))
@@ -280,9 +277,10 @@ pub fn follow_results(
     references: &mut References<'_>,
     results: &[StoredResult],
 ) -> Result<(), Error> {
-    results
-        .iter()
-        .try_for_each(|result| references.value(&result.key, &result.value))
+    for result in results {
+        references.value(&result.key, &result.value)?;
+    }
+    Ok(())
 }
 
 /// The results that need a missing blob. At most `blobs_max` blobs are looked for.
@@ -313,7 +311,9 @@ fn find_lost<'r>(
                 *verdict.insert(is_lost)
             }
         };
-        lost.extend(is_lost.then_some(result));
+        if is_lost {
+            lost.push(result);
+        }
     }
     Ok(lost)
 }
@@ -412,10 +412,10 @@ pub(super) fn nothing_to_run_error(record: &RunRecord, plan: &ReusePlan) -> Erro
         error.message = format!("{run} has succeeded, and none of its steps has changed since");
     }
 
-    let listed = files.iter().take(LISTED_FILES_MAX);
-    let listed = listed.map(|file| format!("changed: {}", sanitize(&file.name)));
-    listed
-        .fold(error, Error::with_detail)
+    for file in files.iter().take(LISTED_FILES_MAX) {
+        error = error.with_detail(format!("changed: {}", sanitize(&file.name)));
+    }
+    error
         .with_detail("only steps with `trace: true` or `cache: true` rerun when their files change")
 }
 

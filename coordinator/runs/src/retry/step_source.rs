@@ -36,19 +36,21 @@ pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSo
 
     let (module, top_level) = function.module_and_name().unwrap_or_default();
     let read = |file: &FileContent| {
-        let bytes = (file.size <= SOURCE_BYTES_MAX).then(|| ContentReader::new(blobs).read(file));
-        definition(&bytes?.ok()?, top_level)
+        if file.size > SOURCE_BYTES_MAX {
+            return None;
+        }
+        let bytes = ContentReader::new(blobs).read(file).ok()?;
+        definition(&bytes, top_level)
     };
-    module_files(snapshots[0], &directory, module)
-        .iter()
-        .any(
-            |path| match snapshots.map(|snapshot| snapshot.resolve_file(path)) {
-                [Some(old), Some(new)] => {
-                    old.hash != new.hash && read(old).is_none_or(|old| Some(old) != read(new))
-                }
-                _ => true,
-            },
-        )
+    for path in module_files(snapshots[0], &directory, module) {
+        let [Some(old), Some(new)] = snapshots.map(|snapshot| snapshot.resolve_file(&path)) else {
+            return true;
+        };
+        if old.hash != new.hash && read(old).is_none_or(|old| Some(old) != read(new)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// The file of a module in the step's directory. If there is none, `sys.path` decides, so every

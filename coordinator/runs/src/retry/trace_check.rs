@@ -266,14 +266,13 @@ impl InputCheck<'_> {
             })
     }
 
-    /// Whether a path on a disk is as a step left it that ended after this one started.
+    /// Whether the current state of a path on disk was written by a step that ended after this
+    /// attempt started.
     fn was_written_later(&self, path: &TracedPath) -> bool {
-        let on_disk = self
-            .files
-            .snapshot_for(path)
-            .is_none()
-            .then(|| self.files.state(path));
-        let Some(current) = on_disk.flatten() else {
+        if self.files.snapshot_for(path).is_some() {
+            return false;
+        }
+        let Some(current) = self.files.state(path) else {
             return false;
         };
         self.written.states_at(path).any(|(write, state)| {

@@ -149,11 +149,10 @@ fn unreached_row(
         return Ok(None);
     }
 
-    for (outer, key) in frame_paths(path)
-        .into_iter()
-        .rev()
-        .filter_map(|frame| frame.rsplit_once('.'))
-    {
+    for frame in frame_paths(path).into_iter().rev() {
+        let Some((outer, key)) = frame.rsplit_once('.') else {
+            continue;
+        };
         let Some(NodeKind::Composite(composite)) = kind_at(outer) else {
             return Ok(None);
         };
@@ -225,8 +224,10 @@ struct TaskStep<'a> {
 impl TaskStep<'_> {
     fn describe(&self, run_log: RunLog, response: &mut v1::GetStepResponse) -> Result<(), Error> {
         let step = &self.step;
-        let trace = Trace::named_in(&step.outputs).map(|blob| Trace::load(self.blobs, blob));
-        let trace = if_available(trace.transpose())?.flatten();
+        let trace = match Trace::named_in(&step.outputs) {
+            Some(blob) => if_available(Trace::load(self.blobs, blob))?,
+            None => None,
+        };
         let complete_trace = trace.as_ref().filter(|trace| trace.is_complete());
         response.traced = complete_trace.is_some();
         response.command = shorten(self.command(), COMMAND_CHARS_MAX);

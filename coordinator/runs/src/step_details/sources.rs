@@ -83,8 +83,9 @@ pub(super) fn of_task(
             continue;
         }
 
-        let line = definition.and_then(|name| definition_line(text.as_bytes(), name));
-        let line = line.unwrap_or(0) as u32;
+        let line = definition
+            .and_then(|name| definition_line(text.as_bytes(), name))
+            .unwrap_or(0) as u32;
         let is_truncated = content.size > SOURCE_BYTES_MAX;
         sources.push(v1::SourceFile {
             path: display_path(path),

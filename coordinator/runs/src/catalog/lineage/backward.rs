@@ -19,8 +19,12 @@ use crate::recorded_run::RecordedRun;
 
 const WANTED_MAX: usize = 500_000;
 
-/// An input of a listed step: the index of the step, and that of the input.
-type InputIndex = (usize, usize);
+/// The position of an input in the response.
+#[derive(Clone, Copy)]
+struct InputIndex {
+    step: usize,
+    input: usize,
+}
 
 struct WantedFile {
     input: InputIndex,
@@ -34,7 +38,7 @@ struct Backward<'s, 'a> {
     search: &'s mut Search<'a>,
     files: HashMap<Digest, Vec<WantedFile>>,
     wanted_count: usize,
-    /// The steps of the current run whose values are wanted, with the names of those.
+    /// The steps of the current run whose values are wanted, with the names of the values.
     values: HashMap<usize, Vec<(InputIndex, String)>>,
     /// The run whose copy of the searched content is followed, once it is known.
     origin: Option<RunId>,
@@ -43,11 +47,11 @@ struct Backward<'s, 'a> {
 /// `runs` has the newest first. `origin` may be empty.
 pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], origin: &str) -> Result<(), Error> {
     // Newer runs cannot have contributed, so they come last, as other producers only.
-    let (newer, older) = runs.split_at(
-        runs.iter()
-            .position(|run| run.as_str() == origin)
-            .unwrap_or(0),
-    );
+    let origin_index = runs
+        .iter()
+        .position(|run| run.as_str() == origin)
+        .unwrap_or(0);
+    let (newer, older) = runs.split_at(origin_index);
     let files = HashMap::new();
     let values = HashMap::new();
     let mut backward = Backward {
@@ -57,9 +61,14 @@ pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], origin: &str) -> R
         values,
         origin: None,
     };
-    older.iter().try_for_each(|run| backward.run(run))?;
+    for run in older {
+        backward.run(run)?;
+    }
     backward.files.clear();
-    newer.iter().try_for_each(|run| backward.run(run))
+    for run in newer {
+        backward.run(run)?;
+    }
+    Ok(())
 }
 
 impl Backward<'_, '_> {
@@ -73,11 +82,11 @@ impl Backward<'_, '_> {
 
         self.values.clear();
         let steps = run.steps()?;
-        // A composite repeats the outputs of its steps.
-        for index in (0..steps.len())
-            .rev()
-            .filter(|index| steps[*index].frame_count == 0)
-        {
+        for (index, step) in steps.iter().enumerate().rev() {
+            // A composite only repeats the outputs of its steps.
+            if step.frame_count > 0 {
+                continue;
+            }
             if self.search.is_cut_short() {
                 return Ok(());
             }
@@ -98,8 +107,7 @@ impl Backward<'_, '_> {
                 .iter()
                 .map(|data| data.to_item(run.credentials()))
                 .collect();
-            self.search
-                .add_step(&run, None, false, [Vec::new(), outputs]);
+            self.search.add_step(&run, None, false, Vec::new(), outputs);
         }
         Ok(())
     }
@@ -170,7 +178,7 @@ impl Backward<'_, '_> {
             let inputs = self.want(run, index, inputs, trace.as_ref())?;
             let is_traced = trace.is_some_and(|trace| trace.is_complete());
             self.search
-                .add_step(run, Some(step), is_traced, [inputs, outputs]);
+                .add_step(run, Some(step), is_traced, inputs, outputs);
         }
         Ok(())
     }
@@ -182,10 +190,10 @@ impl Backward<'_, '_> {
             if let LayerContent::Tree(tree) = &data.layer.content {
                 let files = self.search.reader.tree(tree.root)?;
                 self.search.reader.charge(files.len());
-                let files = files
+                let wanted = files
                     .iter()
                     .filter(|file| self.is_of_interest(hash_of(file)));
-                found.extend(files.filter_map(|file| data.file(file)));
+                found.extend(wanted.filter_map(|file| data.file(file)));
             }
             if self.is_of_interest(data.hash()) {
                 found.push(data);
@@ -211,7 +219,7 @@ impl Backward<'_, '_> {
         }
     }
 
-    fn link(&mut self, (step, input): InputIndex, producer: &str) {
+    fn link(&mut self, InputIndex { step, input }: InputIndex, producer: &str) {
         let step = self.search.response.steps.get_mut(step);
         if let Some(item) = step.and_then(|step| step.inputs.get_mut(input)) {
             add_producer(item, producer);
@@ -229,7 +237,10 @@ impl Backward<'_, '_> {
         let listed = self.search.response.steps.len();
         let mut items = Vec::new();
         for (item, origin) in self.search.reader.describe(run, index, inputs, trace)? {
-            let input = (listed, items.len());
+            let input = InputIndex {
+                step: listed,
+                input: items.len(),
+            };
             items.push(item);
             match origin {
                 Origin::Data(data) => self.want_file(run, input, &data),
@@ -238,10 +249,8 @@ impl Backward<'_, '_> {
                     provider: Some(provider),
                     ..
                 }) => {
-                    for task in tasks_behind(run.steps()?, provider, &name)
-                        .into_iter()
-                        .take(STEPS_MAX)
-                    {
+                    let tasks = tasks_behind(run.steps()?, provider, &name);
+                    for task in tasks.into_iter().take(STEPS_MAX) {
                         self.values
                             .entry(task)
                             .or_default()

@@ -56,7 +56,10 @@ pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], path: &Path) -> Re
         matches: HashMap::new(),
         versions: HashSet::new(),
     };
-    runs.iter().rev().try_for_each(|run| forward.run(run))
+    for run in runs.iter().rev() {
+        forward.run(run)?;
+    }
+    Ok(())
 }
 
 impl Forward<'_, '_> {
@@ -123,7 +126,7 @@ impl Forward<'_, '_> {
         let outputs = self.derive(run, step, trace, &hashes)?;
         let is_traced = trace.is_some_and(Trace::is_complete);
         self.search
-            .add_step(run, Some(step), is_traced, [items, outputs]);
+            .add_step(run, Some(step), is_traced, items, outputs);
         Ok(())
     }
 
@@ -253,13 +256,8 @@ impl Forward<'_, '_> {
         for data in &outputs {
             self.add_derived(data, &producer, read);
             if let LayerContent::Tree(tree) = &data.layer.content {
-                for file in self
-                    .search
-                    .reader
-                    .tree(tree.root)?
-                    .iter()
-                    .filter_map(|entry| data.file(entry))
-                {
+                let entries = self.search.reader.tree(tree.root)?;
+                for file in entries.iter().filter_map(|entry| data.file(entry)) {
                     self.add_derived(&file, &producer, read);
                 }
             }
@@ -268,6 +266,8 @@ impl Forward<'_, '_> {
         if !outputs.is_empty() {
             self.matches.clear();
         }
+        // A dot path alternates between steps and frames, so every second prefix is this step or a
+        // composite around it.
         let ends = step
             .path
             .match_indices('.')
@@ -341,7 +341,8 @@ impl Forward<'_, '_> {
     }
 }
 
-/// The path of an input in the project. That of a `file` or `dir` parameter is where it was read.
+/// The path of an input in the project. For a `file` or `dir` parameter, this is the path from
+/// which the submitter read it.
 fn project_path(run: &RecordedRun<'_>, data: &Data) -> PathBuf {
     if data.kind != Kind::Data {
         return data.layer.path.clone();

@@ -65,19 +65,6 @@ pub(super) fn find_stored(
 
 /// The hash that a local file or directory would have in the catalog.
 pub fn hash_local(path: &Path) -> Result<Digest, Error> {
-    let content_of = |path: &Path| {
-        let read = File::open(path).and_then(|file| Ok((file.metadata()?, hash(file)?)));
-        let (metadata, hash) = read.map_err(|error| Error::storage("read", path, &error))?;
-        let size = metadata.len();
-        let is_executable = metadata.mode() & 0o100 != 0;
-        Ok::<_, Error>(FileContent {
-            hash,
-            size,
-            is_executable,
-            location: FileLocation::Unstored,
-        })
-    };
-
     if !path.is_dir() {
         return Ok(content_of(path)?.hash);
     }
@@ -101,6 +88,18 @@ pub fn hash_local(path: &Path) -> Result<Digest, Error> {
     Ok(Tree::new(entries)?.hash())
 }
 
+fn content_of(path: &Path) -> Result<FileContent, Error> {
+    let to_error = |error| Error::storage("read", path, &error);
+    let file = File::open(path).map_err(to_error)?;
+    let metadata = file.metadata().map_err(to_error)?;
+    Ok(FileContent {
+        hash: hash(file).map_err(to_error)?,
+        size: metadata.len(),
+        is_executable: metadata.mode() & 0o100 != 0,
+        location: FileLocation::Unstored,
+    })
+}
+
 pub(crate) fn search(
     service: &dyn RunService,
     source: &dyn BlobSource,
@@ -108,9 +107,11 @@ pub(crate) fn search(
 ) -> Result<v1::GetLineageResponse, Error> {
     let has_only_path =
         request.forward && request.sha256_prefix.is_empty() && !request.path.is_empty();
-    let prefix = (!has_only_path)
-        .then(|| parse_prefix(&request.sha256_prefix))
-        .transpose()?;
+    let prefix = if has_only_path {
+        None
+    } else {
+        Some(parse_prefix(&request.sha256_prefix)?)
+    };
     let (runs, next_page_token) = list_runs(service, &request.page_token)?;
     let response = v1::GetLineageResponse {
         next_page_token,
@@ -171,7 +172,7 @@ pub(crate) fn inputs_of(
     Ok((items.collect(), omitted))
 }
 
-/// Newest first, with the token of the older ones.
+/// Returns the runs to search, newest first, and the page token for the older runs.
 fn list_runs(service: &dyn RunService, token: &str) -> Result<(Vec<RunId>, String), Error> {
     let mut runs = Vec::new();
     let mut page_token = token.to_owned();
@@ -225,6 +226,16 @@ impl<'a> Search<'a> {
         Ok(run)
     }
 
+    /// Cuts a list to the room that is left in the response. Returns the number of dropped items.
+    fn truncate_items(&mut self, items: &mut Vec<v1::LineageItem>) -> u64 {
+        let room = ITEMS_PER_LIST_MAX.min(ITEMS_MAX - self.listed_items);
+        let omitted = items.len().saturating_sub(room);
+        items.truncate(room);
+        items.shrink_to_fit();
+        self.listed_items += items.len();
+        omitted as u64
+    }
+
     /// Adds a step to the response, and returns its index. Without a step, it stands for the
     /// parameters of the run.
     fn add_step(
@@ -232,20 +243,11 @@ impl<'a> Search<'a> {
         run: &RecordedRun<'_>,
         step: Option<&NodeRecord>,
         traced: bool,
-        [inputs, outputs]: [Vec<v1::LineageItem>; 2],
+        mut inputs: Vec<v1::LineageItem>,
+        mut outputs: Vec<v1::LineageItem>,
     ) -> usize {
-        let mut omitted_item_count = 0;
-        let [outputs, inputs] = [outputs, inputs].map(|mut items| {
-            let listed = items
-                .len()
-                .min(ITEMS_PER_LIST_MAX)
-                .min(ITEMS_MAX - self.listed_items);
-            omitted_item_count += (items.len() - listed) as u64;
-            self.listed_items += listed;
-            items.truncate(listed);
-            items.shrink_to_fit();
-            items
-        });
+        let mut omitted_item_count = self.truncate_items(&mut outputs);
+        omitted_item_count += self.truncate_items(&mut inputs);
         let commit = recorded_inputs::commit(&run.record, step);
         let snapshot = recorded_inputs::snapshot(&run.record, step);
         let cached_from = match step.and_then(|step| CacheStatus::find(&step.outputs)) {

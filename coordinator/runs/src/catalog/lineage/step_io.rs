@@ -88,7 +88,8 @@ struct Items {
     by_name: HashMap<String, Vec<Layer>>,
 }
 
-/// Reads blobs within a budget. One that is missing or forged must not hide all other lineage.
+/// Reads blobs within a budget. A missing or forged blob counts as empty, so that it does not hide
+/// all other lineage.
 pub(super) struct Reader<'a> {
     pub source: &'a dyn BlobSource,
     finder: DataFinder<'a>,
@@ -163,11 +164,10 @@ fn add_collections<'a>(
 /// The last of these tasks that has put each artifact, by its path and its hash.
 pub(super) fn artifact_producers(steps: &[NodeRecord]) -> HashMap<(PathBuf, Digest), usize> {
     let mut producers = HashMap::new();
-    for (at, step) in steps
-        .iter()
-        .enumerate()
-        .filter(|(_, step)| step.frame_count == 0)
-    {
+    for (at, step) in steps.iter().enumerate() {
+        if step.frame_count > 0 {
+            continue;
+        }
         for artifact in artifacts_in(&step.outputs) {
             let layer = Layer::from(&artifact);
             let hash = hash_of(&layer);
@@ -180,13 +180,13 @@ pub(super) fn artifact_producers(steps: &[NodeRecord]) -> HashMap<(PathBuf, Dige
 /// The tasks that have returned a parameter: a provider itself, or the steps inside it.
 pub(super) fn tasks_behind(steps: &Steps, provider: usize, name: &str) -> Vec<usize> {
     let writers = steps.returning(name);
-    let writers = writers[..writers.partition_point(|writer| *writer <= provider)]
-        .iter()
-        .rev();
+    let end = writers.partition_point(|writer| *writer <= provider);
     let outer = &steps[provider].path;
-    let inside = writers.take_while(|writer| is_inside(&steps[**writer].path, outer));
-    inside
+    writers[..end]
+        .iter()
+        .rev()
         .copied()
+        .take_while(|writer| is_inside(&steps[*writer].path, outer))
         .filter(|writer| steps[*writer].frame_count == 0)
         .collect()
 }
@@ -251,7 +251,8 @@ impl Data {
         })
     }
 
-    /// Whether two paths can name one file. Those of artifacts are relative to their step.
+    /// Whether two paths can name one file. A suffix is enough, because the path of an artifact is
+    /// relative to the directory of its step.
     pub fn is_named_like(&self, path: &Path) -> bool {
         self.layer.path.ends_with(path) || path.ends_with(&self.layer.path)
     }
@@ -602,15 +603,13 @@ impl<'a> Reader<'a> {
                 .iter()
                 .map(|artifact| Data::new(Kind::Artifact, artifact.into())),
         );
-        for (name, value) in values
-            .iter()
-            .filter(|(key, value)| may_hold_data(key, value))
-        {
-            data.extend(
-                self.find(name, value)?
-                    .into_iter()
-                    .map(|layer| Data::new(Kind::Data, layer)),
-            );
+        for (name, value) in values {
+            if !may_hold_data(name, value) {
+                continue;
+            }
+            for layer in self.find(name, value)? {
+                data.push(Data::new(Kind::Data, layer));
+            }
         }
 
         let writes = trace.iter().flat_map(|trace| &trace.writes);

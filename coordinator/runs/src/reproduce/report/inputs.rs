@@ -88,12 +88,15 @@ impl<'a> InputAudit<'a> {
         let originals = old.tasks()?;
         let mut original_writes = HashMap::<_, Vec<_>>::new();
         for step in originals {
-            let writes = step.trace.iter().flat_map(|trace| &trace.writes);
-            let writes =
-                writes.filter_map(|write| Some((write.state.hash()?, write.path.as_path())));
-            let artifacts = step.written_artifacts().iter();
-            let artifacts =
-                artifacts.filter_map(|entry| Some((entry.content()?.hash, &*entry.path)));
+            let writes = step
+                .trace
+                .iter()
+                .flat_map(|trace| &trace.writes)
+                .filter_map(|write| Some((write.state.hash()?, write.path.as_path())));
+            let artifacts = step
+                .written_artifacts()
+                .iter()
+                .filter_map(|entry| Some((entry.content()?.hash, &*entry.path)));
             for (hash, path) in writes.chain(artifacts) {
                 original_writes.entry(hash).or_default().push(path);
             }
@@ -148,34 +151,7 @@ impl<'a> InputAudit<'a> {
 
             let has_new_failure = step.node.status == NodeStatus::Failed
                 && original.is_some_and(|original| original.node.status == NodeStatus::Succeeded);
-            let mut findings = BTreeMap::<_, BTreeSet<_>>::new();
-            for input in trace.inputs.iter().chain(&shared.inputs) {
-                if let Some(finding) = self.examine(input, &baseline) {
-                    findings
-                        .entry(finding)
-                        .or_default()
-                        .insert(input.path.clone());
-                } else if baseline.trace.is_none()
-                    && let Some(path) = self.unlinked(input)
-                {
-                    findings
-                        .entry(Finding::NotRecorded)
-                        .or_default()
-                        .insert(path);
-                }
-            }
-
-            for write in trace
-                .writes
-                .iter()
-                .filter(|write| self.in_working_tree(&write.path).is_some())
-            {
-                findings
-                    .entry(Finding::UsedWorkingTree)
-                    .or_default()
-                    .insert(write.path.clone());
-            }
-
+            let findings = self.findings(trace, &shared, &baseline);
             caveats.extend(
                 findings
                     .into_iter()
@@ -187,6 +163,42 @@ impl<'a> InputAudit<'a> {
         }
         self.skip(step);
         Ok(caveats)
+    }
+
+    /// The paths in a trace that must be reported, by the reason.
+    fn findings(
+        &self,
+        trace: &Trace,
+        shared: &SharedInputs,
+        baseline: &Baseline<'_>,
+    ) -> BTreeMap<Finding, BTreeSet<TracedPath>> {
+        let mut findings = BTreeMap::<_, BTreeSet<_>>::new();
+        for input in trace.inputs.iter().chain(&shared.inputs) {
+            if let Some(finding) = self.examine(input, baseline) {
+                findings
+                    .entry(finding)
+                    .or_default()
+                    .insert(input.path.clone());
+            } else if baseline.trace.is_none()
+                && let Some(path) = self.unlinked(input)
+            {
+                findings
+                    .entry(Finding::NotRecorded)
+                    .or_default()
+                    .insert(path);
+            }
+        }
+
+        for write in &trace.writes {
+            if self.in_working_tree(&write.path).is_some() {
+                findings
+                    .entry(Finding::UsedWorkingTree)
+                    .or_default()
+                    .insert(write.path.clone());
+            }
+        }
+
+        findings
     }
 
     fn examine(&self, input: &Input, baseline: &Baseline<'_>) -> Option<Finding> {
@@ -250,10 +262,8 @@ impl<'a> InputAudit<'a> {
         Input { path, observed }: &Input,
         baseline: &Baseline<'_>,
     ) -> Option<Finding> {
-        if !self.is_in_place
-            || self.with_changes
-            || baseline.trace.is_some() && !baseline.was_repeated
-        {
+        let has_reliable_trace = baseline.trace.is_some() && !baseline.was_repeated;
+        if !self.is_in_place || self.with_changes || has_reliable_trace {
             return None;
         }
 
@@ -406,28 +416,33 @@ impl Baseline<'_> {
 
     /// Whether the original made the same observation; None if it made none of this kind.
     fn has_observed(&self, Input { path, observed }: &Input) -> Option<bool> {
-        let compare = |recorded: &Observation| match (recorded, observed) {
-            (Observation::Listing(old), Observation::Listing(new)) => {
-                // A snapshot lacks `.git` and the like.
-                let names = |listing: &Listing| {
-                    let names = listing
-                        .names
-                        .iter()
-                        .filter(|name| !name.as_bytes().starts_with(b"."));
-                    names
-                        .filter(|name| old.counts(name) && new.counts(name))
-                        .cloned()
-                        .collect::<Vec<_>>()
-                };
-                Some(names(old) == names(new))
-            }
-            (Observation::Listing(_), _) | (_, Observation::Listing(_)) => None,
-            _ => Some(match (content_hash(recorded), content_hash(observed)) {
-                (None, None) => recorded == observed,
-                (old, new) => old == new,
-            }),
-        };
-        self.observations(path).filter_map(compare).max()
+        self.observations(path)
+            .filter_map(|recorded| is_same_observation(recorded, observed))
+            .max()
+    }
+}
+
+/// None if only one of the two is a listing, so that they cannot be compared.
+fn is_same_observation(recorded: &Observation, observed: &Observation) -> Option<bool> {
+    match (recorded, observed) {
+        (Observation::Listing(old), Observation::Listing(new)) => {
+            // Ignore hidden names, because a snapshot lacks `.git` and the like.
+            let names = |listing: &Listing| {
+                listing
+                    .names
+                    .iter()
+                    .filter(|name| !name.as_bytes().starts_with(b"."))
+                    .filter(|name| old.counts(name) && new.counts(name))
+                    .cloned()
+                    .collect::<Vec<_>>()
+            };
+            Some(names(old) == names(new))
+        }
+        (Observation::Listing(_), _) | (_, Observation::Listing(_)) => None,
+        _ => Some(match (content_hash(recorded), content_hash(observed)) {
+            (None, None) => recorded == observed,
+            (old, new) => old == new,
+        }),
     }
 }
 
