@@ -3,7 +3,6 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod archiving;
-mod artifacts;
 mod backend;
 pub mod bundle;
 mod cache_forecast;
@@ -18,16 +17,18 @@ mod foreground;
 mod fresh_directory;
 mod hash_only_files;
 mod interrupted;
+mod kept_files;
 mod live_directory;
 mod logs;
+mod magnus_copies;
 pub mod nested_runs;
+mod overwrite_checks;
 mod pools;
 mod private_files;
 mod project;
 mod python_path;
 mod recorded_code;
 mod rehearsal;
-mod restoration;
 mod run_sinks;
 pub mod schedules;
 pub mod send;
@@ -36,7 +37,6 @@ pub mod shell;
 pub mod signals;
 mod stamp;
 mod state_directory;
-mod store_copies;
 pub mod web_ui;
 mod working_tree;
 

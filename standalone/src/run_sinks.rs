@@ -11,7 +11,7 @@ use dagmar_runs::archive::Archive;
 use dagmar_storage::BlobStore;
 
 use crate::interrupted::StoredLogs;
-use crate::{Project, store_copies};
+use crate::{Project, magnus_copies};
 
 /// The subdirectory of the state directory that lists runs not yet delivered to their run log
 /// store.
@@ -36,7 +36,7 @@ pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
                 errors.push(error);
             }
         }
-        if let Err(error) = store_copies::write(project, archive, run) {
+        if let Err(error) = magnus_copies::write(project, archive, run) {
             errors.push(error);
         }
         for error in &errors {

@@ -20,9 +20,9 @@ use dagmar_storage::trace::{FileHashes, KeyPart, Salt, StepKey};
 use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
 
-use crate::restoration::{KeptFiles, UnknownFile};
+use crate::kept_files::{KeptFiles, UnknownFile};
 use crate::stamp::Stamp;
-use crate::{StandaloneBackend, artifacts, cache_forecast, embedded, sent_marker};
+use crate::{StandaloneBackend, cache_forecast, embedded, overwrite_checks, sent_marker};
 
 impl LocalWorker for StandaloneBackend {
     fn capacity(&self, jobs: Option<u32>) -> LocalCapacity {
@@ -43,7 +43,7 @@ impl LocalWorker for StandaloneBackend {
         parameters: &[(Arc<str>, Value)],
         from: &RunId,
     ) -> Result<(), Error> {
-        artifacts::check_single_step(&self.project, task, parameters, from)
+        overwrite_checks::check_single_step(&self.project, task, parameters, from)
     }
 }
 
@@ -127,7 +127,7 @@ impl WorkingTree for StandaloneBackend {
     }
 
     fn check_live_retry(&self, run_log: RunLog, selection: &RetrySelection) -> Result<(), Error> {
-        artifacts::check_live_retry(&self.project, run_log, selection)
+        overwrite_checks::check_live_retry(&self.project, run_log, selection)
     }
 
     fn forecast_cache(&self, submission: &Submission, graph: &Graph) -> CacheForecast {

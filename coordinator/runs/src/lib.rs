@@ -26,6 +26,7 @@ pub mod logs;
 pub mod metrics;
 pub mod overview;
 mod paging;
+mod path_owner;
 mod recorded_inputs;
 pub mod recorded_run;
 pub mod remove;

@@ -29,9 +29,8 @@ use super::reads::{self, FileChange, Reads, describe_state};
 use super::results::{Results, has_distinct_traces};
 use super::{ITEMS_MAX, text, to_message};
 use crate::environments;
-use crate::recorded_inputs::{
-    self, CredentialPaths, PathOwner, given_values, if_available, initial_value,
-};
+use crate::path_owner::PathOwner;
+use crate::recorded_inputs::{self, CredentialPaths, given_values, if_available, initial_value};
 use crate::recorded_run::{RecordedRun, state_of};
 
 /// How many steps have their inputs compared.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use dagmar_common::ids::Digest;
 use dagmar_storage::trace::{FileState, Input, Listing, Observation, TracedPath};
 
-use crate::recorded_inputs::{PathOwner, installed_version};
+use crate::path_owner::{PathOwner, installed_version};
 
 /// The inputs of one trace, including the shared ones.
 #[derive(Default)]

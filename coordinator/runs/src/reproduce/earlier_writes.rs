@@ -14,7 +14,7 @@ use dagmar_daemon::clock;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{Entry, Tree};
 
-use super::project::is_same;
+use super::project_files::is_same;
 use crate::RunBackend;
 use crate::archive::Archive;
 use crate::recorded_inputs::if_available;

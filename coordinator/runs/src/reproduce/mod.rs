@@ -1,14 +1,15 @@
 //! Reproductions: new runs on the recorded inputs of an ended one (decision 0065).
 //!
-//! [`project`] restores the files that the original found, [`results`] collects what the steps that
-//! must not run return instead, and [`report`](mod@report) compares the two runs afterwards.
+//! [`project_files`] and [`outside_files`] restore the files that the original found,
+//! [`replayed_results`] collects what the steps that must not run return instead, and
+//! [`report`](mod@report) compares the two runs afterwards.
 
 mod caveat;
 mod earlier_writes;
-mod outside;
-mod project;
+mod outside_files;
+mod project_files;
+mod replayed_results;
 mod report;
-mod results;
 
 use std::path::Path;
 
@@ -27,8 +28,8 @@ use dagmar_storage::references::References;
 use dagmar_storage::replay::RecordedResults;
 use dagmar_storage::tree::Tree;
 pub(crate) use earlier_writes::record_writes;
-use outside::OutsideFiles;
-use project::ProjectFiles;
+use outside_files::OutsideFiles;
+use project_files::ProjectFiles;
 pub(crate) use report::report;
 
 use crate::archive::Archive;
@@ -87,8 +88,8 @@ pub(crate) fn reproduce(
 
     let mut graph = submission.decode_graph()?;
     remove_tracking(&mut graph, &submission.context);
-    results::replay_waits(&mut graph, &reproduction, backend.working_tree().is_none());
-    let recorded = results::collect(&archive, &recording, &graph, &reproduction)?;
+    replayed_results::replay_waits(&mut graph, &reproduction, backend.working_tree().is_none());
+    let recorded = replayed_results::collect(&archive, &recording, &graph, &reproduction)?;
     reproduction.recorded_results = Some(store_results(backend, &recorded)?);
 
     mark_as_reproduction(&mut submission.context, reproduction);

@@ -27,7 +27,7 @@ use dagmar_storage::trace::{FileState, KeyPart, Observation, Trace, TracedPath};
 use inputs::InputAudit;
 
 use super::caveat::{Caveat, Evidence};
-use super::project::is_same;
+use super::project_files::is_same;
 use super::{list, load_snapshot};
 use crate::recorded_inputs::if_available;
 use crate::recorded_run::{RecordedRun, RecordedTask};

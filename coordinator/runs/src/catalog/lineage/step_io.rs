@@ -25,8 +25,9 @@ use dagmar_storage::tree::{Layer, LayerContent, Tree};
 
 use crate::catalog::namespace::{DataFinder, directory_name, layer_at, may_hold_data};
 use crate::environments;
+use crate::path_owner::PathOwner;
 use crate::recorded_inputs::{
-    CredentialPaths, GivenValue, PathOwner, given_values, if_available, initial_value,
+    CredentialPaths, GivenValue, given_values, if_available, initial_value,
 };
 use crate::recorded_run::{RecordedRun, STEPS_IN_MEMORY_MAX, Steps};
 

@@ -21,7 +21,7 @@ use crate::recorded_run::{RecordedRun, RecordedTask, Snapshots};
 use crate::reproduce::caveat::Caveat;
 use crate::reproduce::earlier_writes::possible_writes;
 use crate::reproduce::list;
-use crate::reproduce::outside::is_data;
+use crate::reproduce::outside_files::is_data;
 
 /// The start of the name of a state directory, which has Dagmar's own files.
 const STATE_DIR_PREFIX: &[u8] = b".dagmar";

@@ -16,7 +16,8 @@ use dagmar_storage::trace::{Doubt, FileHashes, FileState, Input, Observation, Tr
 use dagmar_storage::tree::{Entry, EntryKind, Tree};
 
 use super::{list, load_snapshot};
-use crate::recorded_inputs::{PathOwner, if_available};
+use crate::path_owner::PathOwner;
+use crate::recorded_inputs::if_available;
 use crate::recorded_run::{RecordedRun, RecordedTask};
 use crate::{RunBackend, blobs};
 

@@ -22,7 +22,7 @@ use dagmar_storage::trace::{
 use dagmar_storage::tree::{Entry, Existing, StoredContents, Tree, Unpacker};
 
 use crate::Project;
-use crate::artifacts::{edited_error, modified_at};
+use crate::overwrite_checks::{edited_error, modified_at};
 
 /// More files are restored under the lock of their whole directories.
 const LOCKED_FILES_MAX: usize = 1_000;
