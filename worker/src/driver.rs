@@ -8,7 +8,7 @@
 mod cpu_weight;
 mod mailbox;
 mod recovery;
-mod room;
+mod resident_resources;
 mod tenant;
 mod tenant_handle;
 
@@ -34,7 +34,7 @@ use dagmar_worker_core::{
 };
 use mailbox::{Exit, Report, Request, TenantError};
 use recovery::Recovery;
-use room::{Holdings, Room, RoomRequest};
+use resident_resources::{Holdings, Room, RoomRequest};
 pub use tenant::TenantParts;
 use tenant::{Host, Letter};
 use tenant_handle::{CHECK_INTERVAL, Phase, TenantHandle};
@@ -42,12 +42,12 @@ use tokio::sync::oneshot;
 use tracing::{error, warn};
 
 use crate::error_text::error_text;
-use crate::eviction::Eviction;
 use crate::executor::disk_use::{DiskCulprit, TrialFiles};
 use crate::executor::gpus::GpuClaims;
 use crate::executor::process::ExecutorConfig;
 use crate::limits::{TENANT_LOST_AFTER, TENANT_STALLED_AFTER};
 use crate::logs::segments::LogStore;
+use crate::preemption::Preemption;
 use crate::run_as::StepRights;
 use crate::stages::{Stages, ended_trial};
 
@@ -95,8 +95,8 @@ pub struct DaemonTenants {
     pub existing: Vec<Namespace>,
     /// How long the first hello waits for tenants that adopt their trials.
     pub adoption_timeout: Duration,
-    /// If set, trials that die because this worker is evicted are returned instead of failed.
-    pub eviction: Option<Arc<Eviction>>,
+    /// If set, trials that die because this worker is preempted are returned instead of failed.
+    pub preemption: Option<Arc<Preemption>>,
 }
 
 /// One worker on this machine, independent of its transport.
@@ -156,12 +156,12 @@ impl WorkerDriver {
             source,
             existing,
             adoption_timeout,
-            eviction,
+            preemption,
         } = tenants;
         let to_error = |error| TenantError::Start(error).describe(&TenantId::Unconfined);
         let mut driver = WorkerDriver::new(identity, &unconfined.config.root, Arc::new(wake))
             .map_err(to_error)?;
-        driver.host.eviction = eviction;
+        driver.host.preemption = preemption;
         driver.source = Some(source.clone());
 
         let added = driver.add_tenant(TenantId::Unconfined, Phase::Adopting, || Ok(unconfined));
@@ -208,7 +208,7 @@ impl WorkerDriver {
             resources: identity.resources.clone(),
             logs: Arc::new(LogStore::open(&root.join("logs"))?),
             gpus: GpuClaims::default(),
-            eviction: None,
+            preemption: None,
             letters: sender,
             wake,
         };

@@ -7,7 +7,7 @@
 //! 2. Processes: `supervisor`, `step_socket`, `tracer_check`, `trial_records`, `cgroups`.
 //! 3. What a task is given and leaves: `python_packages`, `virtual_environment`, `task`,
 //!    `host_environment`, `logs`, `path_locks`, `container`.
-//! 4. The course of a trial: `stages`, `executor`, `container_broker`, `eviction`.
+//! 4. The course of a trial: `stages`, `executor`, `container_broker`, `preemption`.
 //! 5. The program: `driver`, `daemon`, `reexec`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
@@ -19,7 +19,6 @@ pub mod container_broker;
 pub mod daemon;
 pub mod driver;
 pub mod error_text;
-pub mod eviction;
 pub mod executor;
 pub mod host_environment;
 pub mod limits;
@@ -27,6 +26,7 @@ pub mod logs;
 pub mod parent_processes;
 pub mod path_locks;
 pub mod pool_locks;
+pub mod preemption;
 mod python_packages;
 pub mod reexec;
 pub mod remove_dir;

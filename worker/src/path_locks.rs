@@ -3,8 +3,8 @@
 //! A step holds its paths from before `get` or the cache lookup until after `put`. The process of
 //! the run holds the lock, because it does both ends; the step's time limit starts later.
 
-mod ancestors;
 mod claim;
+mod lineage;
 mod path_set;
 mod registry;
 
@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ancestors::Lineage;
 pub use claim::Blocker;
 use claim::{Claim, ClaimTable, Decision};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
@@ -24,6 +23,7 @@ use dagmar_common::lease::StartTrial;
 use dagmar_common::step_path::format_step_reference;
 use dagmar_supervisor::sync::lock;
 use dagmar_worker_core::AgentInput;
+use lineage::Lineage;
 use path_set::PathSet;
 pub use registry::PathLock;
 use registry::Registry;

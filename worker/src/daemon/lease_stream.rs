@@ -20,10 +20,10 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
 use super::known_coordinators::KnownCoordinators;
-use super::{DaemonEvent, logs, send_event};
+use super::{DaemonEvent, log_upload, send_event};
 use crate::error_text::single_line;
-use crate::eviction::Eviction;
 use crate::logs::segments::LogStore;
+use crate::preemption::Preemption;
 
 /// The delay after a failed connection; it doubles up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -68,7 +68,7 @@ impl LeaseSender {
 /// Connects on a runtime of its own, which also turns signals into events.
 pub fn start(
     join: JoinConfig,
-    eviction: Arc<Eviction>,
+    preemption: Arc<Preemption>,
     events: Sender<DaemonEvent>,
 ) -> Result<Runtime, Error> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -81,13 +81,13 @@ pub fn start(
             format!("cannot start the network threads: {error}"),
         )
     })?;
-    runtime.spawn(stop_on_signal(eviction, events.clone()));
-    runtime.spawn(logs::upload_to_all(join.clone(), events.clone()));
+    runtime.spawn(stop_on_signal(preemption, events.clone()));
+    runtime.spawn(log_upload::upload_to_all(join.clone(), events.clone()));
     runtime.spawn(stay_connected(join, events));
     Ok(runtime)
 }
 
-async fn stop_on_signal(eviction: Arc<Eviction>, events: Sender<DaemonEvent>) {
+async fn stop_on_signal(preemption: Arc<Preemption>, events: Sender<DaemonEvent>) {
     let (Ok(mut terminate), Ok(mut interrupt)) = (
         signal(SignalKind::terminate()),
         signal(SignalKind::interrupt()),
@@ -103,7 +103,7 @@ async fn stop_on_signal(eviction: Arc<Eviction>, events: Sender<DaemonEvent>) {
             },
             _ = interrupt.recv() => DaemonEvent::Stop,
         };
-        eviction.start();
+        preemption.start();
         if send_event(&events, event).is_err() {
             return;
         }
@@ -170,7 +170,7 @@ async fn run_stream(
     );
     let mut background = JoinSet::new();
     if responses.metadata().contains_key(FORWARDED_HEADER) {
-        background.spawn(logs::upload_through(
+        background.spawn(log_upload::upload_through(
             connection.clone(),
             join.clone(),
             events.clone(),

@@ -1,12 +1,13 @@
 //! The worker daemon: joins a coordinator, runs leased trials, and reports their outcomes.
 
+mod arguments;
 mod cluster_store;
 mod credentials;
 mod health;
 mod identity;
 mod known_coordinators;
 mod lease_stream;
-mod logs;
+mod log_upload;
 mod monitoring;
 mod removals;
 mod retirement;
@@ -16,26 +17,20 @@ mod users;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use arguments::WorkerArguments;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use dagmar_client::connection::{AddressList, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Digest, Incarnation, StreamNo, WorkerId};
-use dagmar_common::lease::{
-    FromWorker, PROTOCOL_VERSION, Sequenced, TenantId, ToWorker, parse_lost_after,
-};
-use dagmar_common::limits::STEP_PROCESSES_DEFAULT;
-use dagmar_common::namespace::{Granted, Namespace, NamespaceSet};
+use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, TenantId, ToWorker};
+use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::time::Span;
-use dagmar_daemon::log::LogArguments;
-use dagmar_daemon::{clock, config, host_name, systemd};
-use dagmar_storage::bucket::ObjectUrl;
+use dagmar_daemon::{clock, host_name, systemd};
 use dagmar_storage::files::create_private_dir;
 use dagmar_storage::{ignore_if_empty, prerelease};
 use dagmar_worker_core::WorkerIdentity;
@@ -50,145 +45,12 @@ use tokio::sync::{oneshot, watch};
 use users::TaskUsers;
 
 use crate::driver::{DriverOutput, TenantParts, TenantSource, WorkerDriver};
-use crate::error_text::single_line;
-use crate::eviction::Eviction;
+use crate::preemption::Preemption;
 use crate::resources;
 use crate::run_as::{self, StepRights};
-use crate::task::secret_grants::SecretGrants;
 
 /// The longest sleep of the loop, which also checks the health of the host.
 const POLL_INTERVAL: Span = Span::from_millis(200);
-
-/// The flags of the worker daemon.
-#[derive(Clone, Debug, clap::Args)]
-pub struct WorkerArguments {
-    /// Read flags from a TOML file; command-line flags take precedence
-    #[arg(id = dagmar_daemon::config::ARGUMENT, long = "config", value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// Coordinator address, as HOST or HOST:PORT. One is enough; separate several with commas
-    #[arg(long, value_name = "ADDRESS", required = true)]
-    pub join: Option<String>,
-    /// Data directory for the worker's identity, workspaces and step logs
-    #[arg(long, value_name = "DIR", default_value = "dagmar-worker")]
-    pub data: PathBuf,
-    /// Display name of the worker [default: the hostname]
-    #[arg(long)]
-    pub name: Option<String>,
-    /// Number of CPUs available to steps [default: all]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    pub cpus: Option<u32>,
-    /// Label that steps can require (repeatable)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = resources::parse_label)]
-    pub label: Vec<(String, String)>,
-    /// Resource that steps can request, such as `licences=3` or `memory=8GB` (repeatable).
-    /// Memory and GPUs are detected by default
-    #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::parse_resource)]
-    pub resource: Vec<(String, u64)>,
-    /// Read the token from this file, or from stdin if `-`. Use a join token from
-    /// `dagmar token create worker` (needed only once), or the token of a coordinator on this host
-    #[arg(long, global = true, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
-    /// Run only the steps of this namespace (repeatable) [default: all if the worker runs as root,
-    /// else `default`]
-    #[arg(
-        id = "namespace",
-        long = "namespace",
-        global = true,
-        value_name = "NAME"
-    )]
-    pub namespaces: Vec<Namespace>,
-    /// Run steps as this user (name or UID). Switching users requires root. Write ml:USER to choose
-    /// the user of the namespace ml (repeatable) [default: `nobody` if the worker runs as root]
-    #[arg(long, value_name = "USER", value_parser = users::parse_task_user)]
-    pub task_user: Vec<(Namespace, String)>,
-    /// Serve several namespaces even though their steps share a user. For `dagmar dev`
-    #[arg(long, hide = true)]
-    pub mix_namespaces: bool,
-    /// User and group IDs for namespaces that have no --task-user
-    #[arg(long, value_name = "FIRST-LAST", default_value = users::UIDS_DEFAULT)]
-    #[arg(value_parser = users::parse_uids)]
-    pub namespace_uids: RangeInclusive<u32>,
-    /// Let the steps of a namespace write below this path, if their user can (repeatable). Only for
-    /// clusters with several namespaces
-    #[arg(long, value_name = "NAMESPACE:PATH", value_parser = parse_writable)]
-    pub allow_write: Vec<Granted<PathBuf>>,
-    /// Exit after being idle for this long, such as 5m
-    #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
-    pub exit_when_idle: Option<Span>,
-    /// Stop accepting steps after this long, such as 4h, and exit when running steps finish
-    #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
-    pub max_lifetime: Option<Span>,
-    /// Time until the host's job scheduler terminates the worker. Steps whose `timeout` exceeds the
-    /// remaining time are not assigned to it
-    #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
-    pub ends_in: Option<Span>,
-    /// Reschedule this worker's steps after this long without contact. The minimum is 60s, which
-    /// suits spot instances [default: the coordinator's setting]
-    #[arg(long, value_name = "TIME", value_parser = parse_lost_after)]
-    pub lost_after: Option<Span>,
-    /// Minimum free disk space in --data for accepting steps, or 0 for no minimum [default: 250MB,
-    /// or 5% of a small disk]
-    #[arg(long, value_name = "SIZE", value_parser = config::parse_size)]
-    pub min_free_space: Option<u64>,
-    /// Kill a step that has more processes and threads than this at once, or 0 for no limit
-    #[arg(long, value_name = "N", default_value_t = STEP_PROCESSES_DEFAULT)]
-    #[arg(value_parser = clap::value_parser!(u32).range(..=1 << 22))]
-    pub max_processes: u32,
-    /// Enforce the limits of steps only with the watchdog, even if cgroups are available
-    #[arg(long)]
-    pub no_cgroups: bool,
-    /// Disk space for cached artifacts and inputs, such as 200GB. Files in use can exceed it
-    /// [default: 20GB]
-    #[arg(long, value_name = "SIZE", env = "DAGMAR_CACHE_SIZE", value_parser = config::parse_size)]
-    pub cache_size: Option<u64>,
-    /// Bucket prefix that steps can read as an input, with this worker's credentials, such as
-    /// s3://BUCKET/PREFIX (repeatable). Write ml:URL to grant it to the namespace ml
-    /// [default: none]
-    #[arg(
-        long,
-        value_name = "URL",
-        env = "DAGMAR_ALLOW_INPUT",
-        value_delimiter = ','
-    )]
-    #[arg(value_parser = parse_allowed_input)]
-    pub allow_input: Vec<Granted<ObjectUrl>>,
-    /// Let all steps read every object that this worker's credentials can read as an input
-    #[arg(long)]
-    pub allow_any_input: bool,
-    #[command(flatten)]
-    pub secrets: SecretGrants,
-    /// Serve /metrics, /healthz and /readyz on this address, such as 0.0.0.0:7430, over plain HTTP
-    /// and without authentication [default: none]
-    #[arg(long, value_name = "ADDRESS", env = "DAGMAR_METRICS_LISTEN")]
-    pub metrics_listen: Option<SocketAddr>,
-    #[command(flatten)]
-    pub log: LogArguments,
-}
-
-/// Shows the details and the help of an error too, since clap prints nothing but its `Display`.
-#[derive(Debug, thiserror::Error)]
-#[error("{}", single_line(.0))]
-struct InvalidInputPrefix(Error);
-
-fn parse_allowed_input(text: &str) -> Result<Granted<ObjectUrl>, InvalidInputPrefix> {
-    let parse = |url: &str| {
-        if url.contains(['*', '?']) {
-            return Err(Error::new(
-                Code::Usage,
-                "expected a prefix, without wildcards or a query",
-            ));
-        }
-        ObjectUrl::parse(url)
-    };
-    Granted::parse(text, parse).map_err(InvalidInputPrefix)
-}
-
-fn parse_writable(text: &str) -> Result<Granted<PathBuf>, Error> {
-    Granted::parse(text, |path| {
-        let path = Some(PathBuf::from(path)).filter(|path| path.is_absolute());
-        path.ok_or_else(|| Error::new(Code::Usage, "expected an absolute path"))
-    })
-}
 
 /// An event that the daemon's loop handles.
 enum DaemonEvent {
@@ -245,10 +107,10 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let unconfined = tenants.prepare(&TenantId::Unconfined)?;
     let identity = worker_identity(&arguments, worker, incarnation, offer, &unconfined);
 
-    let eviction = Arc::new(Eviction::default());
+    let preemption = Arc::new(Preemption::default());
     let is_ephemeral = arguments.exit_when_idle.is_some() || arguments.max_lifetime.is_some();
-    let watched_eviction = is_ephemeral.then(|| eviction.clone());
-    let mut driver = tenants.start_driver(identity.clone(), unconfined, watched_eviction)?;
+    let watched_preemption = is_ephemeral.then(|| preemption.clone());
+    let mut driver = tenants.start_driver(identity.clone(), unconfined, watched_preemption)?;
     let health = HealthCheck::start(&data_dir, arguments.min_free_space, &mut driver);
 
     let (fault_sender, fault) = watch::channel(String::new());
@@ -261,7 +123,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         segments: driver.logs().clone(),
         fault,
     };
-    let runtime = lease_stream::start(join_config, eviction, events)?;
+    let runtime = lease_stream::start(join_config, preemption, events)?;
 
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("connecting to {join}"));

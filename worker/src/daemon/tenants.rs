@@ -28,11 +28,11 @@ use crate::confinement::Confinement;
 use crate::container;
 use crate::container_broker::Broker;
 use crate::driver::{DaemonTenants, TenantParts, TenantSource, WorkerDriver};
-use crate::eviction::Eviction;
 use crate::executor::StepLimits;
 use crate::executor::gpus::GpuOffer;
 use crate::executor::process::ExecutorConfig;
 use crate::limits::TENANT_STALLED_AFTER;
+use crate::preemption::Preemption;
 use crate::run_as::{self, RunAs, StepRights, set_mode};
 use crate::stages::{STEP_DIRS, Stages, StorageSettings};
 use crate::supervisor::{OnDisconnect, SupervisorClient};
@@ -81,7 +81,7 @@ impl Tenants {
         self,
         identity: WorkerIdentity,
         unconfined: TenantParts,
-        eviction: Option<Arc<Eviction>>,
+        preemption: Option<Arc<Preemption>>,
     ) -> Result<WorkerDriver, Error> {
         let existing = existing(&self.data_dir);
         if !self.users.can_separate()
@@ -106,7 +106,7 @@ impl Tenants {
             source: Arc::new(self),
             existing,
             adoption_timeout: TENANT_STALLED_AFTER.as_std(),
-            eviction,
+            preemption,
         };
         WorkerDriver::start_daemon(identity, tenants, wake)
     }

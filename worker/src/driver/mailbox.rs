@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::DriverOutput;
 use super::recovery::Recovery;
-use super::room::Holdings;
+use super::resident_resources::Holdings;
 use crate::executor::disk_use::{DiskCulprit, TrialFiles};
 use crate::supervisor::SupervisorMark;
 

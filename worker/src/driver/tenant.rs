@@ -20,15 +20,15 @@ use super::DriverOutput;
 use super::cpu_weight::CpuWeight;
 use super::mailbox::{Exit, Mailbox, Report, Request, TenantError};
 use super::recovery::Recovery;
-use super::room::Holdings;
+use super::resident_resources::Holdings;
 use crate::container_broker::Broker;
 use crate::error_text::error_text;
-use crate::eviction::Eviction;
 use crate::executor::TrialReport;
 use crate::executor::gpus::GpuClaims;
 use crate::executor::process::{Admitted, ExecutorConfig, TrialRunner};
 use crate::executor::resident_assignment::{Assignment, Residents};
 use crate::logs::segments::LogStore;
+use crate::preemption::Preemption;
 use crate::run_as::StepRights;
 use crate::stages::{ExecutorLink, StagedTrial, Stages, ended_trial, is_staging_failure};
 use crate::task::homes::HOME_IDLE_TIME;
@@ -48,7 +48,7 @@ pub(super) struct Host {
     pub resources: Vec<(String, u64)>,
     pub logs: Arc<LogStore>,
     pub gpus: GpuClaims,
-    pub eviction: Option<Arc<Eviction>>,
+    pub preemption: Option<Arc<Preemption>>,
     pub letters: Sender<Letter>,
     /// Makes the driver read its letters.
     pub wake: Arc<dyn Fn() + Send + Sync>,
@@ -399,9 +399,9 @@ impl Tenant {
             if let AgentInput::ProcessEnded(Outcome { fence, status, .. }) = input
                 && self
                     .host
-                    .eviction
+                    .preemption
                     .as_ref()
-                    .is_some_and(|eviction| eviction.caused(status))
+                    .is_some_and(|preemption| preemption.caused(status))
             {
                 *input = AgentInput::ProcessStopped { fence: *fence };
             }
@@ -519,8 +519,8 @@ impl Tenant {
     /// Takes the listener's reports. If the supervisor died, a new one is started.
     fn drain_trial_reports(&mut self) -> io::Result<()> {
         while let Ok(mut reports) = self.trial_reports.try_recv() {
-            if let Some(eviction) = &self.host.eviction {
-                eviction.invalidate_successes(&mut reports, &self.runner.supervisor);
+            if let Some(preemption) = &self.host.preemption {
+                preemption.invalidate_successes(&mut reports, &self.runner.supervisor);
             }
             if reports
                 .iter()

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::ancestors::Lineage;
+use super::lineage::Lineage;
 use super::path_set::PathSet;
 
 /// The paths that one step holds or waits for.

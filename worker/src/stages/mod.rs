@@ -17,6 +17,7 @@ mod large_values;
 mod matches;
 mod project_copy;
 mod project_modules;
+mod remote_store;
 mod replay;
 mod resident_files;
 mod returned_data;
@@ -45,9 +46,8 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
-use dagmar_storage::trace::Salt;
+use dagmar_storage::BlobSource;
 use dagmar_storage::tree::Tree;
-use dagmar_storage::{BlobSource, BlobStore, CacheEntry};
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 use extra_threads::OverflowThreads;
@@ -56,6 +56,7 @@ use jobs::{Job, JobResult, serve, spawn_stage_thread};
 use project_copy::ProjectCopy;
 pub use project_modules::InPlaceSnapshot;
 use project_modules::ProjectModules;
+pub use remote_store::RemoteStore;
 pub use resident_files::ResidentFiles;
 pub use returned_data::{names_data, returns_data};
 pub use spare_inputs::{keep_spare_inputs, spare_inputs_dir};
@@ -82,52 +83,6 @@ pub const STEP_DIRS: [&str; 6] = [
 const SLOW_PUBLISH_AFTER: Duration = Duration::from_secs(3);
 /// Threads that prepare and publish.
 const THREADS: usize = 2;
-
-/// The cluster's store, from which workers fetch blobs and to which they upload them.
-pub trait RemoteStore: Send + Sync {
-    fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
-
-    /// Returns when the blobs are durable there.
-    fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
-
-    /// Points `key` at the file list of a trial's checkpoint; None clears it.
-    fn set_checkpoint(
-        &self,
-        _key: Digest,
-        _trial: (&str, Fence),
-        _list: Option<Digest>,
-    ) -> Result<(), Error> {
-        Ok(())
-    }
-
-    /// The file list of the latest checkpoint under this key.
-    fn checkpoint(&self, _key: Digest) -> Result<Option<Digest>, Error> {
-        Ok(None)
-    }
-
-    /// Restarts the retention of blobs. Returns those that must be sent again for that.
-    fn renew(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-        Ok(blobs.to_vec())
-    }
-
-    /// Adds the result of the trial with this lease to the cache, if the store has one.
-    fn add_cache_entries(
-        &self,
-        _fence: Fence,
-        _entries: Vec<(Digest, CacheEntry)>,
-    ) -> Result<(), Error> {
-        Ok(())
-    }
-
-    fn cache_entry(&self, _key: Digest) -> Result<CacheEntry, Error> {
-        Ok(CacheEntry::default())
-    }
-
-    /// The salt that all workers of the store use; None if each has its own.
-    fn cache_salt(&self) -> Result<Option<Salt>, Error> {
-        Ok(None)
-    }
-}
 
 /// The stages around the trials of one worker.
 pub struct Stages {

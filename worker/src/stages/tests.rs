@@ -15,6 +15,7 @@ use dagmar_common::lease::{ExitReason, OutputValue, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::time::{Span, WallTime};
+use dagmar_storage::BlobStore;
 use dagmar_storage::tree::{Entry, Tree};
 use tempfile::TempDir;
 

@@ -128,7 +128,7 @@ impl Worker {
             } else {
                 Duration::ZERO
             },
-            eviction: None,
+            preemption: None,
         };
         let identity = WorkerIdentity {
             cpu_millis: CPU_MILLIS,

@@ -1,5 +1,5 @@
-//! Eviction of a worker that runs as a job of another scheduler. Slurm, for example, sends SIGTERM
-//! to every process of a job, so steps die through no fault of their own.
+//! Preemption of a worker that runs as a job of another scheduler. Slurm, for example, sends
+//! SIGTERM to every process of a job, so steps die through no fault of their own.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -19,13 +19,13 @@ const SIGNAL_EXIT_BASE: u8 = 128;
 
 /// Tracks whether this worker has been signalled to exit.
 #[derive(Debug, Default)]
-pub struct Eviction {
+pub struct Preemption {
     has_started: Mutex<bool>,
     changed: Condvar,
     has_waited: AtomicBool,
 }
 
-impl Eviction {
+impl Preemption {
     pub fn start(&self) {
         *lock(&self.has_started) = true;
         self.changed.notify_all();
@@ -67,7 +67,7 @@ impl Eviction {
         })
     }
 
-    /// Whether the eviction caused this status. A step's death by SIGTERM may be reported before
+    /// Whether the preemption caused this status. A step's death by SIGTERM may be reported before
     /// the worker receives its own signal.
     pub fn caused(&self, status: &TrialStatus) -> bool {
         let TrialStatus::Failed(reason) = status else {
@@ -104,10 +104,10 @@ mod tests {
 
     #[test]
     fn a_step_killed_with_its_worker_is_attributed_to_the_eviction() {
-        let eviction = Arc::new(Eviction::default());
-        let failed = |reason| eviction.caused(&TrialStatus::Failed(reason));
+        let preemption = Arc::new(Preemption::default());
+        let failed = |reason| preemption.caused(&TrialStatus::Failed(reason));
         assert!(!failed(ExitReason::Code(1)) && !failed(ExitReason::Signal(15)));
-        let signal = eviction.clone();
+        let signal = preemption.clone();
         let late = std::thread::spawn(move || signal.start());
         assert!(
             failed(ExitReason::Code(143)),
@@ -115,6 +115,6 @@ mod tests {
         );
         late.join().expect("the thread does not panic");
         assert!(failed(ExitReason::Code(1)), "a step can catch the signal");
-        assert!(!failed(ExitReason::TimeLimit) && !eviction.caused(&TrialStatus::Succeeded));
+        assert!(!failed(ExitReason::TimeLimit) && !preemption.caused(&TrialStatus::Succeeded));
     }
 }
