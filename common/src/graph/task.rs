@@ -2,6 +2,8 @@
 //!
 //! [`Task::fields`] says what each of them affects.
 
+use std::hash::{Hash, Hasher};
+
 use bincode::{Decode, Encode};
 use serde_json::{Value as Json, json};
 
@@ -204,6 +206,76 @@ impl Task {
         }
         fields.set(Observation, "varies", json!(varies));
         fields.0
+    }
+
+    /// Hashes the fields that a resident process takes from its first trial and cannot change.
+    /// Trials share a process only if these fields are equal.
+    ///
+    /// This does not follow from the effects in [`Self::fields`]: `resources` is a policy, but the
+    /// process holds them, whereas `returns` is computation, but comes with each call. As there, no
+    /// pattern has `..`.
+    pub fn hash_resident_process(&self, hasher: &mut impl Hasher) {
+        let Task {
+            function,
+            resources,
+            placement,
+            environment,
+            secrets,
+            // The worker hashes the values of the arguments that a process loads once.
+            arguments: _,
+            // These count only through `is_traced`.
+            cache: _,
+            trace: _,
+            // An exclusive task has no resident process.
+            guarantees: _,
+            mutex: _,
+            // These apply to each trial separately.
+            max_attempts: _,
+            retry_on: _,
+            backoff: _,
+            time_limit: _,
+            pool: _,
+            returns: _,
+            catalog: _,
+            varies: _,
+            keep: _,
+            replay: _,
+            poll: _,
+        } = self;
+        let Placement {
+            amounts,
+            // These only decide where and when a trial is leased.
+            requires: _,
+            priority: _,
+        } = placement;
+        let TaskEnvironment {
+            python,
+            working_dir,
+            // Placeholders differ between items, so the worker hashes a step's first `env`.
+            env: _,
+            // A task with either has no resident process.
+            container: _,
+            executor: _,
+        } = environment;
+
+        if let Function::Process(TaskCommand::Python(function)) = function {
+            let PythonFunction {
+                path,
+                interpreter,
+                import_as,
+                conversion,
+                // This comes with each call.
+                python_values: _,
+                // A reducer has no resident process.
+                is_reducer: _,
+                // These choose between a fresh, a forked and a resident process.
+                cold_start: _,
+                is_resident: _,
+            } = function;
+            (path, interpreter, import_as, conversion).hash(hasher);
+        }
+        (python, working_dir, secrets).hash(hasher);
+        (resources, amounts, self.is_traced()).hash(hasher);
     }
 }
 
