@@ -1,4 +1,5 @@
-//! Prepares the cgroups in which the supervisor creates those of steps (decision 0080).
+//! Prepares the parent cgroups, in which the supervisor creates a cgroup for each step (decision
+//! 0080).
 //!
 //! Everything is below the cgroup that the worker was started in. In version 1, the hierarchies of
 //! `pids`, `memory` and `cpu` each get a `dagmar-steps-UID`. In version 2, a cgroup has either
@@ -58,9 +59,8 @@ impl Cgroups {
             (Some(pids), Some(memory), _) => {
                 let pids = pids.join(&steps);
                 let memory = memory.join(&steps);
-                [&pids, &memory]
-                    .into_iter()
-                    .try_for_each(|parent| delegate(parent, uid))?;
+                delegate(&pids, uid)?;
+                delegate(&memory, uid)?;
                 CgroupParents {
                     version: CgroupVersion::V1,
                     pids,
@@ -148,10 +148,10 @@ impl Cgroups {
     /// daemon out of the reach of steps, but the supervisor has to be there.
     pub fn admit_supervisor(&self, pid: u32) -> io::Result<()> {
         match self.parents.version {
-            CgroupVersion::V1 => self
-                .cpu
-                .iter()
-                .try_for_each(|cpu| write(cpu, PROCESSES, pid)),
+            CgroupVersion::V1 => match &self.cpu {
+                Some(cpu) => write(cpu, PROCESSES, pid),
+                None => Ok(()),
+            },
             CgroupVersion::V2 => write(&self.parents.memory.join(SUPERVISOR), PROCESSES, pid),
         }
     }
@@ -193,12 +193,9 @@ fn check_usable(cgroup: &Path) -> io::Result<()> {
         return refuse("is not delegated; run the worker in a systemd unit with `Delegate=yes`");
     }
 
-    let controllers = read("cgroup.controllers")?;
-    if !["memory", "pids"].iter().all(|name| {
-        controllers
-            .split_whitespace()
-            .any(|controller| controller == *name)
-    }) {
+    let controllers_text = read("cgroup.controllers")?;
+    let controllers: Vec<&str> = controllers_text.split_whitespace().collect();
+    if !controllers.contains(&"memory") || !controllers.contains(&"pids") {
         return refuse("lacks the `memory` or the `pids` controller");
     }
 
@@ -215,8 +212,10 @@ fn check_usable(cgroup: &Path) -> io::Result<()> {
 /// While they are enabled, the kernel refuses to start the next daemon in that cgroup. Running
 /// steps keep the cgroup alive, and from now on only the watchdog enforces their limits.
 pub fn release() -> ExitCode {
-    let own = OwnCgroups::read().ok().and_then(|own| own.find(None));
-    let own = own.filter(|own| own.ends_with(SYSTEMD_CONTROL));
+    let own = OwnCgroups::read()
+        .ok()
+        .and_then(|own| own.find(None))
+        .filter(|own| own.ends_with(SYSTEMD_CONTROL));
     let service = own
         .as_deref()
         .and_then(Path::parent)
@@ -228,7 +227,8 @@ pub fn release() -> ExitCode {
         next += 1;
     }
 
-    // Children first. One fails if its step has just ended, so only the service's result counts.
+    // Children first. The write to a child fails if its step has just ended, so only the service's
+    // result counts.
     let mut result = Ok(());
     for cgroup in tree.iter().rev() {
         result = write(cgroup, SUBTREE_CONTROL, "-cpu -memory -pids");
@@ -250,8 +250,10 @@ fn create(cgroup: &Path) -> io::Result<()> {
 /// Creates a cgroup in which the user can create others, and move processes between them.
 fn delegate(cgroup: &Path, uid: u32) -> io::Result<()> {
     create(cgroup)?;
-    let give = |path: &Path| chown(path, Some(uid), None).map_err(with_path(path));
-    give(cgroup).and_then(|()| give(&cgroup.join(PROCESSES)))
+    for path in [cgroup, &cgroup.join(PROCESSES)] {
+        chown(path, Some(uid), None).map_err(with_path(path))?;
+    }
+    Ok(())
 }
 
 fn write(cgroup: &Path, file: &str, value: impl ToString) -> io::Result<()> {
@@ -274,11 +276,13 @@ impl OwnCgroups {
         })
     }
 
-    /// The directory in the hierarchy of a version 1 controller, or in that of version 2.
+    /// The directory in the hierarchy of a version 1 controller, or in the version 2 hierarchy for
+    /// None.
     fn find(&self, controller: Option<&str>) -> Option<PathBuf> {
         let lists = |names: &str, name| names.split(',').any(|listed| listed == name);
         let path = self.memberships.lines().find_map(|line| {
-            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+            let (_hierarchy_id, rest) = line.split_once(':')?;
+            let (controllers, path) = rest.split_once(':')?;
             lists(controllers, controller.unwrap_or_default()).then_some(Path::new(path))
         })?;
         self.mounts.lines().find_map(|line| {

@@ -61,13 +61,8 @@ impl Broker {
         }
 
         let path = Broker::socket_in(root);
-        let listen = || {
-            let socket = StepSocket::bind(&path)?;
-            lchown(&path, None, Some(user.gid))?;
-            set_mode(&path, 0o660).map(|()| socket)
-        };
-
-        let socket = listen().map_err(|error| Error::storage("make", &path, &error))?;
+        let socket = bind_for_group(&path, user.gid)
+            .map_err(|error| Error::storage("make", &path, &error))?;
         Ok(Broker {
             socket,
             root: root.to_owned(),
@@ -92,13 +87,16 @@ impl Broker {
 
 impl Gatekeeper {
     fn admit(&self, connection: &UnixStream, token: &[u8]) -> Result<(), Refusal> {
-        let attempt = self.attempts.authenticate(&String::from_utf8_lossy(token));
-        let attempt = attempt.filter(|attempt| attempt.start.task.environment.container.is_some());
-        let attempt = attempt.ok_or(Refusal::UnknownStep)?;
+        let attempt = self
+            .attempts
+            .authenticate(&String::from_utf8_lossy(token))
+            .filter(|attempt| attempt.start.task.environment.container.is_some())
+            .ok_or(Refusal::UnknownStep)?;
         let fence = attempt.start.fence;
         let task = &attempt.start.task;
 
-        // A process lasts as long as its connection, which a step can pass on to another.
+        // A process lasts as long as its connection, which a step can pass on to another step. So
+        // the processes of ended attempts are limited too.
         let slot = self.processes.take(fence, |holders| {
             let lingering = holders
                 .iter()
@@ -139,6 +137,13 @@ impl Gatekeeper {
             .stderr(Stdio::null())
             .spawn()
     }
+}
+
+fn bind_for_group(path: &Path, gid: u32) -> io::Result<StepSocket> {
+    let socket = StepSocket::bind(path)?;
+    lchown(path, None, Some(gid))?;
+    set_mode(path, 0o660)?;
+    Ok(socket)
 }
 
 fn engine_sockets() -> impl Iterator<Item = PathBuf> {

@@ -53,7 +53,7 @@ use crate::stages::{Stages, ended_trial};
 
 /// How long the tenants may take to end, which includes the grace period of their steps.
 const EXIT_TIMEOUT: Span = Span(2 * TERMINATION_GRACE_PERIOD.0);
-/// Users of all namespaces can see this, so only the log names the one that is stuck.
+/// Users of all namespaces can see this, so only the log names the namespace that is stuck.
 const STALL_FAULT: &str = "the worker is stuck on the files or the data of an earlier step";
 
 /// An output of the driver, for the owner of its streams.
@@ -110,7 +110,7 @@ pub struct WorkerDriver {
     /// The tenant of each trial that the agent has dispatched, until the leader has answered it.
     owners: HashMap<Fence, TenantId>,
     room: Room,
-    /// For supervisors that start later.
+    /// The latest deadline for exclusive trials, kept for tenants that start later.
     exclusive_deadline: Option<BootTime>,
     inputs: Vec<AgentInput>,
     agent_outputs: Vec<AgentOutput>,
@@ -164,8 +164,9 @@ impl WorkerDriver {
         driver.host.preemption = preemption;
         driver.source = Some(source.clone());
 
-        let added = driver.add_tenant(TenantId::Unconfined, Phase::Adopting, || Ok(unconfined));
-        added.map_err(to_error)?;
+        driver
+            .add_tenant(TenantId::Unconfined, Phase::Adopting, || Ok(unconfined))
+            .map_err(to_error)?;
         for namespace in existing {
             let id = TenantId::Confined(namespace);
             driver
@@ -179,11 +180,12 @@ impl WorkerDriver {
         }
 
         // Lease rule L7: a lease that the first hello does not list would end, although it runs.
-        let late = driver
+        let late: Vec<TenantId> = driver
             .tenants
             .iter()
-            .filter(|(_, tenant)| tenant.phase == Phase::Adopting);
-        let late: Vec<TenantId> = late.map(|(id, _)| id.clone()).collect();
+            .filter(|(_, tenant)| tenant.phase == Phase::Adopting)
+            .map(|(id, _)| id.clone())
+            .collect();
         for id in late {
             warn!(
                 "connecting while the steps of `{}` are still being adopted",
@@ -312,11 +314,10 @@ impl WorkerDriver {
         let is_idle = self.is_idle();
         // The health check repeats this until enough is free.
         let share = bytes.div_ceil(self.tenants.len() as u64);
-        for tenant in self
-            .tenants
-            .values_mut()
-            .filter(|tenant| !tenant.is_evicting)
-        {
+        for tenant in self.tenants.values_mut() {
+            if tenant.is_evicting {
+                continue;
+            }
             tenant.is_evicting = true;
             tenant.send(Request::EvictCaches {
                 bytes: share,
@@ -333,7 +334,8 @@ impl WorkerDriver {
             .any(|tenant| tenant.is_evicting && !tenant.is_stalled())
     }
 
-    /// Blocks for that. Call it only before the first stream is connected.
+    /// Waits until the tenants have evicted their caches. Call it only before the first stream is
+    /// connected.
     pub fn await_eviction(&mut self) {
         let deadline = Instant::now() + TENANT_STALLED_AFTER.as_std();
         self.read_letters_while(Some(deadline), |tenant| tenant.is_evicting);
@@ -356,11 +358,10 @@ impl WorkerDriver {
         blobs: Arc<[Digest]>,
     ) -> Vec<oneshot::Receiver<bool>> {
         let mut replies = Vec::new();
-        for (id, tenant) in self
-            .tenants
-            .iter_mut()
-            .filter(|(id, _)| id.namespace() == *namespace)
-        {
+        for (id, tenant) in &mut self.tenants {
+            if id.namespace() != *namespace {
+                continue;
+            }
             let (reply, receiver) = oneshot::channel();
             replies.push(receiver);
             if !tenant.is_stalled() {
@@ -411,11 +412,9 @@ impl WorkerDriver {
     pub fn held_fences(&self) -> Vec<HeldFence> {
         let mut held = self.agent.fences();
         for lease in &mut held {
-            lease.state = self
-                .crashed
-                .get(&lease.fence)
-                .copied()
-                .unwrap_or(lease.state);
+            if let Some(&state) = self.crashed.get(&lease.fence) {
+                lease.state = state;
+            }
         }
         held
     }
@@ -447,7 +446,7 @@ impl WorkerDriver {
     /// Processes all events since the last tick. An error means that this host cannot start
     /// processes any more.
     pub fn tick(&mut self, now: Now, out: &mut Vec<DriverOutput>) -> io::Result<()> {
-        // Only those that have arrived by now, however fast a tenant sends more.
+        // Read only the letters that have arrived by now, so that a tenant cannot prolong the tick.
         for _ in 0..self.letters.len() {
             if let Ok(letter) = self.letters.try_recv() {
                 self.read(letter);
@@ -491,14 +490,9 @@ impl WorkerDriver {
         }
     }
 
-    fn read(
-        &mut self,
-        Letter {
-            tenant: id,
-            reports,
-        }: Letter,
-    ) {
-        for report in reports {
+    fn read(&mut self, letter: Letter) {
+        let id = letter.tenant;
+        for report in letter.reports {
             let Some(tenant) = self.tenants.get_mut(&id) else {
                 return;
             };
@@ -580,12 +574,10 @@ impl WorkerDriver {
             }
         }
 
-        for (fence, task) in recovery
-            .tasks
-            .iter()
-            .filter(|(fence, _)| tenant.open.contains(fence))
-        {
-            self.room.lease(*fence, task);
+        for (fence, task) in &recovery.tasks {
+            if tenant.open.contains(fence) {
+                self.room.lease(*fence, task);
+            }
         }
         self.crashed.extend(recovery.crashed);
         self.agent.restore(recovery.leases);
@@ -600,14 +592,12 @@ impl WorkerDriver {
             return;
         }
 
-        // It has started nothing, and the next trial tries again.
+        // The tenant has started no process. Remove it, so that its next trial starts it again.
         let error = failure.describe(id);
-        for fence in self
-            .tenants
-            .remove(id)
-            .into_iter()
-            .flat_map(|tenant| tenant.open)
-        {
+        let Some(tenant) = self.tenants.remove(id) else {
+            return;
+        };
+        for fence in tenant.open {
             self.owners.remove(&fence);
             self.room.release(fence);
             self.refuse(fence, &error);
@@ -627,9 +617,10 @@ impl WorkerDriver {
     fn divide_caches(&mut self, is_confined: bool) {
         let Some(source) = &self.source else { return };
         let is_in_use = |id: &TenantId| id.is_confined() == is_confined;
-        let users = self.tenants.iter().filter(|(id, _)| is_in_use(id));
-        let count = users
-            .filter(|(_, tenant)| tenant.phase != Phase::Starting)
+        let count = self
+            .tenants
+            .iter()
+            .filter(|(id, tenant)| is_in_use(id) && tenant.phase != Phase::Starting)
             .count();
         let Some(share) = source.cache_bytes_max().checked_div(count as u64) else {
             return;
@@ -669,10 +660,10 @@ impl WorkerDriver {
             return;
         };
 
-        for request in tenant
+        let withdrawn = tenant
             .mailbox
-            .withdraw(|request| matches!(request, Request::Run { .. }))
-        {
+            .withdraw(|request| matches!(request, Request::Run { .. }));
+        for request in withdrawn {
             if let Request::Run { start, .. } = request {
                 self.owners.remove(&start.fence);
                 self.forward(id, AgentInput::ProcessNotStarted { fence: start.fence });
@@ -772,19 +763,18 @@ impl WorkerDriver {
                 }
             }
             AgentOutput::ReleaseResidents(function) => {
-                for tenant in self
-                    .tenants
-                    .values_mut()
-                    .filter(|tenant| !tenant.is_written_off())
-                {
-                    tenant.send(Request::ReleaseResidents(function.clone()));
+                for tenant in self.tenants.values_mut() {
+                    if !tenant.is_written_off() {
+                        tenant.send(Request::ReleaseResidents(function.clone()));
+                    }
                 }
             }
             AgentOutput::Rejoin => self.outputs.push(DriverOutput::Rejected),
         }
     }
 
-    /// Sends a request to each tenant that has some of these trials, with its own.
+    /// Sends a request to each tenant that owns some of these trials, naming only the trials that
+    /// it owns.
     fn send_to_owners(&mut self, fences: &[Fence], request: impl Fn(Vec<Fence>) -> Request) {
         for (id, tenant) in &mut self.tenants {
             let is_own = |fence: &Fence| self.owners.get(fence) == Some(id);
@@ -861,12 +851,10 @@ impl WorkerDriver {
     /// Asks where the running trials write. Each tenant that responds sends one list.
     pub(crate) fn list_trial_files(&mut self) -> Receiver<Vec<(Fence, TrialFiles)>> {
         let (reply, lists) = unbounded();
-        for tenant in self
-            .tenants
-            .values_mut()
-            .filter(|tenant| !tenant.is_stalled())
-        {
-            tenant.replace(Request::ListFiles(reply.clone()));
+        for tenant in self.tenants.values_mut() {
+            if !tenant.is_stalled() {
+                tenant.replace(Request::ListFiles(reply.clone()));
+            }
         }
         self.deliver();
         lists

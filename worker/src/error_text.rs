@@ -8,9 +8,12 @@ pub fn error_text(context: &str, error: &Error) -> String {
 }
 
 pub fn single_line(error: &Error) -> String {
-    let details = error.details.iter().map(|detail| format!("; {detail}"));
-    let help = error.help.iter().map(|help| format!("; try: {help}"));
-    details
-        .chain(help)
-        .fold(error.message.clone(), |line, part| line + &part)
+    let mut line = error.message.clone();
+    for detail in &error.details {
+        line += &format!("; {detail}");
+    }
+    for help in &error.help {
+        line += &format!("; try: {help}");
+    }
+    line
 }

@@ -18,8 +18,8 @@ pub fn pids() -> impl Iterator<Item = u32> {
 
 /// The value that a variable had when a process started.
 pub fn initial_variable(pid: u32, name: &str) -> Option<String> {
-    let variables = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
-    let mut variables = variables.split(|byte| *byte == 0);
+    let environ = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
+    let mut variables = environ.split(|byte| *byte == 0);
     let value =
         variables.find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
     Some(String::from_utf8_lossy(value).into_owned())

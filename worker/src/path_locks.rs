@@ -71,6 +71,13 @@ struct Request {
     published: Option<PathLock>,
 }
 
+/// A trial for which the lock thread retries its request.
+struct Waiter {
+    request: Request,
+    start: Box<StartTrial>,
+    callback: GrantCallback,
+}
+
 enum AcquireResult {
     Granted(PathLock),
     Waiting(Option<Blocker>),
@@ -206,7 +213,7 @@ fn serve(
     shared_blockers: &Blockers,
 ) {
     let lineage = Lineage::current();
-    let mut waiting: BTreeMap<Fence, (Request, Box<StartTrial>, GrantCallback)> = BTreeMap::new();
+    let mut waiting: BTreeMap<Fence, Waiter> = BTreeMap::new();
     loop {
         let timeout = if waiting.is_empty() {
             Duration::MAX
@@ -222,21 +229,28 @@ fn serve(
             match command {
                 LockCommand::Acquire(start, callback) => {
                     let request = Request::new(&start, &directories.project, lineage.clone());
-                    waiting.insert(start.fence, (request, start, callback))
+                    let waiter = Waiter {
+                        request,
+                        start,
+                        callback,
+                    };
+                    waiting.insert(waiter.start.fence, waiter)
                 }
                 LockCommand::Withdraw(fence) => waiting.remove(&fence),
             };
         }
 
         let mut blockers = HashMap::new();
-        for (fence, (mut request, start, callback)) in std::mem::take(&mut waiting) {
-            match request.try_acquire(directories, Some(worker_dir)) {
+        for (fence, mut waiter) in std::mem::take(&mut waiting) {
+            match waiter.request.try_acquire(directories, Some(worker_dir)) {
                 Ok(AcquireResult::Waiting(blocker)) => {
-                    blockers.extend(blocker.map(|blocker| (start.name.path.clone(), blocker)));
-                    waiting.insert(fence, (request, start, callback));
+                    if let Some(blocker) = blocker {
+                        blockers.insert(waiter.start.name.path.clone(), blocker);
+                    }
+                    waiting.insert(fence, waiter);
                 }
-                Ok(AcquireResult::Granted(lock)) => callback(*start, Ok(lock)),
-                Err(error) => callback(*start, Err(error)),
+                Ok(AcquireResult::Granted(lock)) => (waiter.callback)(*waiter.start, Ok(lock)),
+                Err(error) => (waiter.callback)(*waiter.start, Err(error)),
             }
         }
         *lock(&shared_blockers.0) = blockers;
@@ -271,12 +285,11 @@ impl Request {
         let registry = Registry::lock(&directories.claims).map_err(to_error)?;
         let claims = registry.claims().map_err(to_error)?;
         let mutex_holder = &|name: &str| pool_locks::mutex_holder(&directories.mutexes, name);
-        let blocker = match (ClaimTable {
+        let table = ClaimTable {
             claims: &claims,
             mutex_holder,
-        })
-        .decide(&self.claim)
-        {
+        };
+        let blocker = match table.decide(&self.claim) {
             Decision::Wait(blocker) => Some(blocker),
             Decision::WaitForMutex => None,
             Decision::Grant => {
@@ -291,7 +304,8 @@ impl Request {
                     .map_err(to_error);
             }
             Decision::Deadlock(holder) => {
-                // Under the guard, so that no other step of the cycle fails, too.
+                // Withdraw the claim while the registry is locked, so that no other step of the
+                // cycle fails, too.
                 self.published = None;
                 return Err(deadlock_error(&self.claim.step, &holder));
             }

@@ -92,7 +92,8 @@ impl Preemption {
         let waited = self
             .changed
             .wait_timeout_while(started, timeout, |has_started| !*has_started);
-        *waited.unwrap_or_else(PoisonError::into_inner).0
+        let (has_started, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        *has_started
     }
 }
 

@@ -8,17 +8,16 @@ use std::path::{Path, PathBuf};
 
 use crate::untrusted_files;
 
-/// A step can fill a directory with any number of names.
+/// Further packages are ignored, because a step can fill a directory with any number of names.
 const PACKAGES_MAX: usize = 10_000;
 const METADATA_BYTES_MAX: u64 = 1 << 20;
 
 /// Versions by normalized name. The first directory wins, as for an import.
 pub fn installed(dirs: &[PathBuf]) -> BTreeMap<String, String> {
     let mut packages = BTreeMap::new();
-    let metadata = |dir: &PathBuf| entries_where(dir, |name| name.as_bytes().ends_with(b"-info"));
     let found = dirs
         .iter()
-        .flat_map(metadata)
+        .flat_map(|dir| entries_where(dir, |name| name.as_bytes().ends_with(b"-info")))
         .filter_map(|path| read_entry(&path));
     for (name, version) in found.take(PACKAGES_MAX) {
         packages.entry(name).or_insert(version);

@@ -51,7 +51,8 @@ fn remove_entry(
 ) -> io::Result<bool> {
     match unlinkat(directory, name, AtFlags::empty()) {
         Err(Errno::ISDIR) => {}
-        removed => return Ok(removed.map(|()| false)?),
+        Err(errno) => return Err(errno.into()),
+        Ok(()) => return Ok(false),
     }
     if depth == RECURSION_DEPTH_MAX {
         let unique = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;

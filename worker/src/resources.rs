@@ -11,7 +11,8 @@ use dagmar_common::time::Span;
 
 /// The prefix of NVIDIA's device files, as in `/dev/nvidia0`.
 const GPU_DEVICE_PREFIX: &str = "nvidia";
-/// Restricts a program to some GPUs. The worker obeys its own value and sets that of tasks.
+/// Restricts a program to some GPUs. The worker obeys its own value and sets the variable for
+/// tasks.
 pub const VISIBLE_GPUS: &str = "CUDA_VISIBLE_DEVICES";
 
 /// The GPUs that tasks here may use, by the names that [`VISIBLE_GPUS`] takes.
@@ -44,13 +45,8 @@ pub fn with_overrides(overrides: Vec<(String, u64)>) -> (Vec<String>, Vec<(Strin
 
     let mut totals: BTreeMap<String, u64> = detect_amounts(&gpus).into_iter().collect();
     totals.extend(overrides);
-    (
-        gpus,
-        totals
-            .into_iter()
-            .filter(|(_, amount)| *amount > 0)
-            .collect(),
-    )
+    totals.retain(|_, amount| *amount > 0);
+    (gpus, totals.into_iter().collect())
 }
 
 /// Why the value of a flag is invalid.
@@ -118,15 +114,16 @@ fn visible_gpus(visible: Option<&str>, detected: Vec<String>) -> Vec<String> {
 
 fn device_numbers(devices: &Path) -> Vec<String> {
     let entries = fs::read_dir(devices).into_iter().flatten().flatten();
-    let numbers = entries.filter_map(|entry| {
-        entry
-            .file_name()
-            .to_str()?
-            .strip_prefix(GPU_DEVICE_PREFIX)?
-            .parse::<u32>()
-            .ok()
-    });
-    let mut numbers: Vec<u32> = numbers.collect();
+    let mut numbers: Vec<u32> = entries
+        .filter_map(|entry| {
+            entry
+                .file_name()
+                .to_str()?
+                .strip_prefix(GPU_DEVICE_PREFIX)?
+                .parse::<u32>()
+                .ok()
+        })
+        .collect();
     numbers.sort_unstable();
     numbers.iter().map(u32::to_string).collect()
 }
@@ -137,8 +134,9 @@ fn detect_memory() -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
     let host = kib.unwrap_or(0) * 1_024;
-    let limit = fs::read_to_string("/sys/fs/cgroup/memory.max").ok();
-    let limit = limit.and_then(|text| text.trim().parse::<u64>().ok());
+    let limit = fs::read_to_string("/sys/fs/cgroup/memory.max")
+        .ok()
+        .and_then(|text| text.trim().parse::<u64>().ok());
     limit.map_or(host, |limit| host.min(limit))
 }
 

@@ -115,7 +115,7 @@ pub fn raise_own_file_limit() {
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     let rights = StepRights::current();
-    // First, because it needs the privileges that the user lacks.
+    // Confinement comes first, because it needs the privileges that the user lacks.
     if let Some(confinement) = &rights.confinement {
         confinement.apply_to(&mut command);
     }
@@ -133,7 +133,8 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
         unsafe { command.pre_exec(switch_user) };
     }
 
-    // Last, because the child has all descriptors of the daemon until its exec.
+    // The limit is lowered last, because the child has all descriptors of the daemon until its
+    // exec.
     if let Some(&limit) = STEP_FILE_LIMIT.get() {
         // SAFETY: as above.
         unsafe { command.pre_exec(move || Ok(setrlimit(Resource::Nofile, limit)?)) };
@@ -195,12 +196,11 @@ impl RunAs {
             let is_match = name == requested || requested.parse() == Ok(uid);
             is_match.then(|| RunAs::new(uid, gid, name))
         });
-        let by_number = || {
-            let uid = requested.parse().ok()?;
-            Some(RunAs::new(uid, uid, requested))
-        };
         found
-            .or_else(by_number)
+            .or_else(|| {
+                let uid = requested.parse().ok()?;
+                Some(RunAs::new(uid, uid, requested))
+            })
             .ok_or_else(|| Error::new(Code::Usage, format!("user `{requested}` not found")))
     }
 
@@ -255,21 +255,22 @@ impl RunAs {
 
     /// The first directory above `path` that the user cannot enter.
     pub(crate) fn inaccessible_ancestor<'a>(&self, path: &'a Path) -> Option<&'a Path> {
-        let may_enter = |directory: &&Path| {
-            let Ok(metadata) = fs::metadata(directory) else {
-                return false;
-            };
-            let bit = match (metadata.uid() == self.uid, metadata.gid() == self.gid) {
-                (true, _) => 0o100,
-                (false, true) => 0o010,
-                (false, false) => 0o001,
-            };
-            metadata.mode() & bit != 0
-        };
         path.ancestors()
             .skip(1)
-            .filter(|directory| !may_enter(directory))
+            .filter(|directory| !self.may_enter(directory))
             .last()
+    }
+
+    fn may_enter(&self, directory: &Path) -> bool {
+        let Ok(metadata) = fs::metadata(directory) else {
+            return false;
+        };
+        let bit = match (metadata.uid() == self.uid, metadata.gid() == self.gid) {
+            (true, _) => 0o100,
+            (false, true) => 0o010,
+            (false, false) => 0o001,
+        };
+        metadata.mode() & bit != 0
     }
 
     /// Recursively transfers ownership of a directory to the user. Other steps may replace what the
@@ -394,16 +395,20 @@ impl Drop for RestoreRoot {
 
 /// The groups that have this member in the text of `/etc/group`.
 fn groups_of(user: &str, groups: &str) -> Vec<Gid> {
-    let group = |line: &str| {
-        let [_, _, gid, members] = line.split(':').collect::<Vec<_>>()[..] else {
-            return None;
-        };
-        if !members.split(',').any(|name| name == user) {
-            return None;
-        }
-        Some(Gid::from_raw(gid.parse().ok()?))
+    groups
+        .lines()
+        .filter_map(|line| group_if_member(user, line))
+        .collect()
+}
+
+fn group_if_member(user: &str, line: &str) -> Option<Gid> {
+    let [_, _, gid, members] = line.split(':').collect::<Vec<_>>()[..] else {
+        return None;
     };
-    groups.lines().filter_map(group).collect()
+    if !members.split(',').any(|name| name == user) {
+        return None;
+    }
+    Some(Gid::from_raw(gid.parse().ok()?))
 }
 
 /// Opens a directory, but no link to one.

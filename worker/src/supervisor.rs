@@ -574,7 +574,10 @@ impl Reader {
         loop {
             match frames.next_body().map(|body| body.map(Event::decode)) {
                 Ok(None) => return true,
-                Ok(Some(Ok(Event::Welcome { pid }))) => (self.pid, self.was_ready) = (pid, true),
+                Ok(Some(Ok(Event::Welcome { pid }))) => {
+                    self.pid = pid;
+                    self.was_ready = true;
+                }
                 Ok(Some(Ok(event))) => listen(SupervisorMessage::Event(event)),
                 Ok(Some(Err(malformed))) | Err(malformed) => {
                     warn!("the supervisor sent {malformed}");

@@ -23,8 +23,9 @@ pub fn check() -> Result<(), Error> {
         .map_err(|error| failed("resolve", error))?;
     let project = root.join("project");
     let report = root.join("report");
-    let created = fs::create_dir(&project).and_then(|()| fs::write(project.join(INPUT), "x"));
-    created.map_err(|error| failed("write to", error))?;
+    fs::create_dir(&project)
+        .and_then(|()| fs::write(project.join(INPUT), "x"))
+        .map_err(|error| failed("write to", error))?;
     let output = crate::run_as::command(current_exe())
         .arg(dagmar_tracer::ARGUMENT)
         .arg(&report)

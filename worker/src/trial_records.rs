@@ -209,17 +209,18 @@ impl TrialRecords {
             return Ok(());
         }
         self.file.sync_data()?;
-        if !std::mem::replace(&mut self.is_directory_synced, true) {
-            files::sync_parent(&self.path).inspect_err(|_| self.is_directory_synced = false)?;
+        if !self.is_directory_synced {
+            files::sync_parent(&self.path)?;
+            self.is_directory_synced = true;
         }
         self.watermark.record(self.length)
     }
 
     /// Compacts the file, dropping acknowledged trials.
     pub fn compact_if_needed(&mut self) -> io::Result<()> {
-        if std::mem::take(&mut self.has_acknowledged) {
-            self.compact()
-                .inspect_err(|_| self.has_acknowledged = true)?;
+        if self.has_acknowledged {
+            self.compact()?;
+            self.has_acknowledged = false;
             self.buffer.clear();
             self.is_urgent = false;
         }
@@ -238,15 +239,12 @@ impl TrialRecords {
 }
 
 fn seal_all(open: &BTreeMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
-    for (
-        fence,
-        OpenTrial {
+    for (fence, open_trial) in open {
+        let OpenTrial {
             trial,
             process,
             outcome,
-        },
-    ) in open
-    {
+        } = open_trial;
         Record::Requested {
             fence: *fence,
             trial: trial.clone(),

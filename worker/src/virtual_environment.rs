@@ -206,8 +206,9 @@ impl VirtualEnvironment {
     ) -> [(String, Vec<u8>); 2] {
         let declared = task.environment.env.iter().find(|(name, _)| name == "PATH");
         let inherited = inherited.iter().find(|(name, _)| name == "PATH");
-        let rest = declared.map(|(_, path)| path.as_bytes());
-        let rest = rest.or(inherited.map(|(_, path)| path.as_bytes()));
+        let rest = declared
+            .map(|(_, path)| path.as_bytes())
+            .or(inherited.map(|(_, path)| path.as_bytes()));
         let dir = self.dir.as_os_str().as_bytes();
         let path = [
             dir,

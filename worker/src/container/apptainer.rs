@@ -42,7 +42,10 @@ pub fn is_installed() -> bool {
 /// Hashing gigabytes for every step would be too slow. None for other images.
 pub fn file_id(image: &str, project: &Path) -> Option<String> {
     const MAGIC: &[u8] = b"SIF_MAGIC\0";
-    let path = Some(project.join(image)).filter(|path| is_file(image) && path.is_file())?;
+    let path = project.join(image);
+    if !is_file(image) || !path.is_file() {
+        return None;
+    }
     let mut header = [0; 80];
     File::open(path).ok()?.read_exact_at(&mut header, 0).ok()?;
     let uuid = u128::from_be_bytes(*header[48..].first_chunk()?);
@@ -116,13 +119,17 @@ pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerError
         command.arg("--mount").arg(option);
     }
 
-    // Not as options, since everybody can read the secrets in a command line.
+    // Variables may hold secrets, so they are not passed as options: any user can read a command
+    // line.
     let passed = variables::of_step(&spec.variables);
     command.envs(passed.map(|(name, value)| (format!("APPTAINERENV_{name}"), value)));
     // The whole process group gets SIGTERM, and this process must outlive the container.
     let _sigterm = signal(SignalKind::terminate()).map_err(ContainerError::SignalHandler)?;
-    let status = command.arg(image).args(argv).status();
-    let status = status.map_err(|error| ContainerError::Apptainer { error })?;
+    let status = command
+        .arg(image)
+        .args(argv)
+        .status()
+        .map_err(|error| ContainerError::Apptainer { error })?;
     super::report(code_identity::IMAGE, &id)?;
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     Ok(code
@@ -138,15 +145,22 @@ impl PrivateFiles {
     fn create() -> io::Result<Self> {
         let scratch = env::var_os(variables::SCRATCH).map_or_else(env::temp_dir, PathBuf::from);
         let path = scratch.join(format!(".dagmar-apptainer-{}", std::process::id()));
-        fs::create_dir(&path).map(|()| PrivateFiles(path))
+        fs::create_dir(&path)?;
+        Ok(PrivateFiles(path))
     }
 
     fn mount_option(&self, index: usize, mount: &Mount) -> io::Result<String> {
         let empty = self.0.join(format!("empty-{index}"));
         let source = match &mount.source {
             Source::Host(path) => path,
-            Source::EmptyDirectory => fs::create_dir(&empty).map(|()| &empty)?,
-            Source::EmptyFile => File::create(&empty).map(|_| &empty)?,
+            Source::EmptyDirectory => {
+                fs::create_dir(&empty)?;
+                &empty
+            }
+            Source::EmptyFile => {
+                File::create(&empty)?;
+                &empty
+            }
         };
 
         // The option is a line of CSV.

@@ -47,7 +47,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 struct Request {
     spec: ContainerSpec,
     process: ContainerProcess,
-    /// Those of `spec.hidden` that are directories.
+    /// The paths in `spec.hidden` that are directories.
     hidden_dirs: Vec<PathBuf>,
 }
 
@@ -188,7 +188,7 @@ impl Request {
         connection.write_all(&text)
     }
 
-    /// Also makes the client's stdout and stderr those of this process.
+    /// Reads a request, and redirects this process's stdout and stderr to the client's.
     fn receive(connection: &UnixStream) -> io::Result<Request> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -203,7 +203,8 @@ impl Request {
             return Err(io::ErrorKind::InvalidData.into());
         };
 
-        // Some files and sockets would obey root where they refuse the client.
+        // Accept only pipes: some files and sockets allow a write by root that they refuse the
+        // client.
         let mut pipes = outputs.filter(|output| {
             rustix::fs::fstat(output)
                 .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_fifo())
@@ -248,8 +249,9 @@ impl Request {
             target: root,
             is_read_only: false,
         }];
-        let hide = |path: &PathBuf| Mount::hiding(path.clone(), self.hidden_dirs.contains(path));
-        mounts.extend(spec.hidden.iter().map(hide));
+        for path in &spec.hidden {
+            mounts.push(Mount::hiding(path.clone(), self.hidden_dirs.contains(path)));
+        }
         let mut body = client::create_body(&spec, self.process, &grant.user, mounts);
         client::forbid_privileges(&mut body);
         body.host_config.get_or_insert_default().cap_drop = Some(vec!["ALL".to_owned()]);

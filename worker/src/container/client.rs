@@ -53,9 +53,9 @@ pub struct ContainerExit {
 
 /// Why a container has to end.
 pub enum Interrupt {
-    /// It gets SIGTERM.
+    /// The step is being stopped, so the container gets SIGTERM.
     Terminate,
-    /// Nobody waits for its outcome.
+    /// The supervisor or the client is gone, so the container is removed without an outcome.
     Abandon,
 }
 
@@ -121,7 +121,7 @@ pub async fn run(
     let mark: String = variable(MARK_VARIABLE).chars().take(8).collect();
     let name = format!("dagmar-{mark}-{}", variable(FENCE_VARIABLE));
 
-    // Only a started container needs time to exit.
+    // SIGTERM is handled only from here on. During the pull, it may end this process at once.
     let interrupts = supervisor_interrupts()?;
     let reaper = Reaper::start(&name).map_err(ContainerError::Reaper)?;
     let mounts = mounts::mounts(spec).map_err(ContainerError::Mounts)?;
@@ -132,7 +132,7 @@ pub async fn run(
         mounts,
     );
 
-    // A container does not descend from its client, and would not inherit this.
+    // A container does not descend from its client, and would not inherit `no_new_privs`.
     if rustix::thread::no_new_privs() == Ok(true) {
         forbid_privileges(&mut body);
     }
@@ -267,25 +267,22 @@ pub fn create_body(
     }
 }
 
-fn engine_mount(
-    mounts::Mount {
+fn engine_mount(mount: mounts::Mount) -> Mount {
+    let mounts::Mount {
         source,
         target,
         is_read_only,
-    }: mounts::Mount,
-) -> Mount {
+    } = mount;
     let (typ, source) = match source {
         Source::Host(path) => (MountType::BIND, Some(path.to_string_lossy().into_owned())),
         Source::EmptyDirectory => (MountType::TMPFS, None),
         Source::EmptyFile => (MountType::BIND, Some("/dev/null".to_owned())),
     };
 
-    let typ = Some(typ);
-    let target = Some(target.to_string_lossy().into_owned());
     Mount {
-        typ,
+        typ: Some(typ),
         source,
-        target,
+        target: Some(target.to_string_lossy().into_owned()),
         read_only: Some(is_read_only),
         ..Mount::default()
     }

@@ -18,6 +18,7 @@ use dagmar_supervisor::protocol::Usage;
 use tokio_stream::{Stream, StreamExt};
 
 use super::error::ContainerError;
+use super::terminal::TerminalSize;
 
 /// The interval between progress lines during a pull.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -89,12 +90,9 @@ impl Engine {
 
             if last_report.elapsed() >= PROGRESS_INTERVAL {
                 last_report = Instant::now();
-                let sum = |of: fn(&(i64, i64)) -> i64| layers.values().map(of).sum::<i64>() >> 20;
-                eprintln!(
-                    "pulled {} of {} MiB",
-                    sum(|layer| layer.0),
-                    sum(|layer| layer.1)
-                );
+                let done: i64 = layers.values().map(|(done, _)| done).sum();
+                let total: i64 = layers.values().map(|(_, total)| total).sum();
+                eprintln!("pulled {} of {} MiB", done >> 20, total >> 20);
             }
         }
         Ok(())
@@ -114,8 +112,7 @@ impl Engine {
         name: &str,
         attach_stdin: bool,
     ) -> Result<AttachContainerResults, Error> {
-        let options = AttachContainerOptionsBuilder::default();
-        let options = options
+        let options = AttachContainerOptionsBuilder::default()
             .stream(true)
             .stdin(attach_stdin)
             .stdout(true)
@@ -182,10 +179,10 @@ impl Engine {
         samples.fuse()
     }
 
-    pub async fn resize(&self, name: &str, (rows, columns): (i32, i32)) {
+    pub async fn resize(&self, name: &str, size: TerminalSize) {
         let options = ResizeContainerTTYOptionsBuilder::default()
-            .h(rows)
-            .w(columns)
+            .h(size.rows)
+            .w(size.columns)
             .build();
         // Best effort: the next change of size tries again.
         let _ = self.0.resize_container_tty(name, options).await;

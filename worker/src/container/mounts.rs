@@ -31,6 +31,21 @@ pub enum Source {
 }
 
 impl Mount {
+    fn writable(path: &Path) -> Mount {
+        Mount {
+            source: Source::Host(path.to_owned()),
+            target: path.to_owned(),
+            is_read_only: false,
+        }
+    }
+
+    fn read_only(path: &Path) -> Mount {
+        Mount {
+            is_read_only: true,
+            ..Mount::writable(path)
+        }
+    }
+
     /// Makes a path appear empty.
     pub fn hiding(target: PathBuf, is_dir: bool) -> Mount {
         let source = if is_dir {
@@ -48,57 +63,47 @@ impl Mount {
 
 /// Mounts the trial's files at their host paths, so that its variables stay valid.
 pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
-    let bind = |path: &Path, is_read_only| Mount {
-        source: Source::Host(path.to_owned()),
-        target: path.to_owned(),
-        is_read_only,
+    let library = Mount {
+        source: Source::Host(spec.library_source.clone()),
+        ..Mount::read_only(&spec.library)
     };
-
-    let source = Source::Host(spec.library_source.clone());
-    let mut mounts = vec![
-        bind(&spec.project, false),
-        Mount {
-            source,
-            ..bind(&spec.library, true)
-        },
-    ];
-    mounts.extend(spec.tools.iter().map(|tools| bind(tools, true)));
-    mounts.extend(
-        spec.hidden
-            .iter()
-            .map(|path| Mount::hiding(path.clone(), path.is_dir())),
-    );
-    let inputs = INPUT_FILES
-        .iter()
-        .filter_map(env::var_os)
-        .map(PathBuf::from);
-    mounts.extend(inputs.map(|path| bind(&path, true)));
+    let mut mounts = vec![Mount::writable(&spec.project), library];
+    if let Some(tools) = &spec.tools {
+        mounts.push(Mount::read_only(tools));
+    }
+    for path in &spec.hidden {
+        mounts.push(Mount::hiding(path.clone(), path.is_dir()));
+    }
+    for path in INPUT_FILES.iter().filter_map(env::var_os) {
+        mounts.push(Mount::read_only(Path::new(&path)));
+    }
     if let Some(scratch) = env::var_os(variables::SCRATCH).map(PathBuf::from) {
-        mounts.push(bind(&scratch, false));
+        mounts.push(Mount::writable(&scratch));
         let inputs = fs::read(scratch.join(MOUNTS_FILE)).unwrap_or_default();
-        let inputs = inputs
-            .split(|byte| *byte == 0)
-            .filter(|path| !path.is_empty());
-        mounts.extend(inputs.map(|path| bind(Path::new(OsStr::from_bytes(path)), true)));
+        for path in inputs.split(|byte| *byte == 0) {
+            if !path.is_empty() {
+                mounts.push(Mount::read_only(Path::new(OsStr::from_bytes(path))));
+            }
+        }
     }
 
-    let socket = env::var_os(variables::DATA_SOCKET).map(PathBuf::from);
-    mounts.extend(
-        socket
-            .as_deref()
-            .and_then(Path::parent)
-            .map(|directory| bind(directory, true)),
-    );
+    if let Some(socket) = env::var_os(variables::DATA_SOCKET)
+        && let Some(directory) = Path::new(&socket).parent()
+    {
+        mounts.push(Mount::read_only(directory));
+    }
     if let Some(output) = env::var_os(OUTPUT).map(PathBuf::from) {
         // The engine mounts only what exists.
         let metrics = outputs::metrics_path(&output);
         for file in [&output, &metrics] {
             OpenOptions::new().append(true).create(true).open(file)?;
         }
-        mounts.push(bind(&metrics, false));
+        mounts.push(Mount::writable(&metrics));
         let exports = exported_variables::exports_path(&output);
-        mounts.extend(exports.exists().then(|| bind(&exports, false)));
-        mounts.push(bind(&output, false));
+        if exports.exists() {
+            mounts.push(Mount::writable(&exports));
+        }
+        mounts.push(Mount::writable(&output));
     }
     Ok(mounts)
 }

@@ -47,8 +47,13 @@ impl Reaper {
 
     /// Dismisses the reaper after the client has removed the container.
     pub fn release(mut self) {
-        let released = self.0.stdin.take().map(|mut pipe| pipe.write_all(b"."));
-        if matches!(released, Some(Ok(()))) {
+        let Some(mut pipe) = self.0.stdin.take() else {
+            return;
+        };
+        let written = pipe.write_all(b".");
+        // The reaper reads until the pipe is closed.
+        drop(pipe);
+        if written.is_ok() {
             let _ = self.0.wait();
         }
     }
@@ -62,7 +67,8 @@ pub async fn reap(container: Option<&str>) {
         return;
     }
     let Some(container) = container else {
-        return drop(hang_up());
+        let _ = hang_up();
+        return;
     };
     if let Ok(engine) = Engine::connect().await {
         engine.remove(container).await;

@@ -26,7 +26,7 @@ pub struct ContainerSpec {
     pub hidden: Vec<PathBuf>,
     /// The directory of the package `dagmar`.
     pub library: PathBuf,
-    /// The copy of it that is mounted there.
+    /// The copy of the package that is mounted at `library`.
     pub library_source: PathBuf,
     /// The directory of the `step` program; set only for an interactive shell.
     pub tools: Option<PathBuf>,
@@ -71,13 +71,14 @@ impl ContainerSpec {
 /// The paths to hide: Dagmar's state, with all runs of the project, and secret files.
 pub fn hidden_paths(task: &Task, project: &Path) -> Vec<PathBuf> {
     let others = task.secrets.other_sources.iter().map(|(source, _)| source);
-    let secrets = std::iter::once(&task.secrets.source)
-        .chain(others)
-        .map(|source| match source {
-            SecretSource::Dotenv { file } => file,
-            SecretSource::Files { folder } => folder,
-            _ => "",
-        });
+    let secret_names =
+        std::iter::once(&task.secrets.source)
+            .chain(others)
+            .map(|source| match source {
+                SecretSource::Dotenv { file } => file,
+                SecretSource::Files { folder } => folder,
+                _ => "",
+            });
     let entries = fs::read_dir(project).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     let state = names
@@ -87,14 +88,11 @@ pub fn hidden_paths(task: &Task, project: &Path) -> Vec<PathBuf> {
     let within_project = |path: PathBuf| {
         // A link may lead out of the project, where the container sees nothing.
         let resolved = fs::canonicalize(path).ok()?;
-        let resolved = resolved
-            .strip_prefix(&root)
-            .ok()
-            .filter(|resolved| *resolved != Path::new(""))?;
-        Some(project.join(resolved))
+        let relative = resolved.strip_prefix(&root).ok()?;
+        (relative != Path::new("")).then(|| project.join(relative))
     };
 
-    let secrets = secrets
+    let secrets = secret_names
         .filter(|name| !name.is_empty())
         .map(|name| project.join(name));
     state.chain(secrets).filter_map(within_project).collect()

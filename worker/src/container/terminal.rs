@@ -10,10 +10,18 @@ use tokio::sync::mpsc::unbounded_channel;
 /// The largest chunk of input that is forwarded at once.
 const CHUNK_BYTES: usize = 4_096;
 
-/// The number of rows and of columns.
-pub fn size() -> Option<(i32, i32)> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct TerminalSize {
+    pub rows: i32,
+    pub columns: i32,
+}
+
+pub fn size() -> Option<TerminalSize> {
     let size = tcgetwinsize(io::stdin()).ok()?;
-    Some((size.ws_row.into(), size.ws_col.into()))
+    Some(TerminalSize {
+        rows: size.ws_row.into(),
+        columns: size.ws_col.into(),
+    })
 }
 
 /// Forwards stdin to the container until EOF.

@@ -130,21 +130,25 @@ pub struct WorkerArguments {
 struct InvalidInputPrefix(Error);
 
 fn parse_allowed_input(text: &str) -> Result<Granted<ObjectUrl>, InvalidInputPrefix> {
-    let parse = |url: &str| {
-        if url.contains(['*', '?']) {
-            return Err(Error::new(
-                Code::Usage,
-                "expected a prefix, without wildcards or a query",
-            ));
-        }
-        ObjectUrl::parse(url)
-    };
-    Granted::parse(text, parse).map_err(InvalidInputPrefix)
+    Granted::parse(text, parse_url_prefix).map_err(InvalidInputPrefix)
+}
+
+fn parse_url_prefix(url: &str) -> Result<ObjectUrl, Error> {
+    if url.contains(['*', '?']) {
+        return Err(Error::new(
+            Code::Usage,
+            "expected a prefix, without wildcards or a query",
+        ));
+    }
+    ObjectUrl::parse(url)
 }
 
 fn parse_writable(text: &str) -> Result<Granted<PathBuf>, Error> {
     Granted::parse(text, |path| {
-        let path = Some(PathBuf::from(path)).filter(|path| path.is_absolute());
-        path.ok_or_else(|| Error::new(Code::Usage, "expected an absolute path"))
+        let path = PathBuf::from(path);
+        if !path.is_absolute() {
+            return Err(Error::new(Code::Usage, "expected an absolute path"));
+        }
+        Ok(path)
     })
 }

@@ -41,7 +41,7 @@ pub struct ClusterStore {
     credentials: Credentials,
     namespace: Namespace,
     runtime: Runtime,
-    /// With the coordinator that was preferred when it was opened.
+    /// The open connection, and the address of the coordinator that was preferred at that time.
     connection: Mutex<Option<(Address, Service)>>,
     cached: Mutex<CachedStore>,
 }
@@ -63,22 +63,19 @@ impl ClusterStore {
     ) -> Result<Self, Error> {
         // One thread is enough: the threads of the stages wait for their own calls.
         let runtime = dagmar_client::runtime()?;
-        let endpoints = endpoints.clone();
-        let credentials = credentials.clone();
-        let (connection, cached) = Default::default();
         Ok(ClusterStore {
-            endpoints,
-            credentials,
+            endpoints: endpoints.clone(),
+            credentials: credentials.clone(),
             namespace,
             runtime,
-            connection,
-            cached,
+            connection: Mutex::default(),
+            cached: Mutex::default(),
         })
     }
 
     /// Runs `work`, which must be idempotent, and blocks until it has ended.
     fn with_service<T>(&self, work: impl AsyncFn(Service) -> Result<T, Error>) -> Result<T, Error> {
-        // The lease stream moves the preference to the leader.
+        // The lease stream makes the leader the preferred address. Reconnect if that has changed.
         let open = lock(&self.connection)
             .clone()
             .filter(|(to, _)| *to == self.endpoints.first());
@@ -128,17 +125,18 @@ impl ClusterStore {
     /// The shared store, if there is one and this host can use it. The coordinator is asked,
     /// because it may have restarted with a different store.
     async fn current_store(&self, service: &mut Service) -> Result<Option<SharedStore>, Error> {
-        // The coordinator can transfer the files of any store.
+        // The coordinator can transfer the files of any store, so a host that bypasses the store
+        // need not ask whether it has changed.
         if self.known_store().is_some_and(|(_, store)| store.is_none()) {
             return Ok(None);
         }
-        let description = service.get_store(v1::GetStoreRequest {}).await;
-        let description = description
+        let description = service
+            .get_store(v1::GetStoreRequest {})
+            .await
             .map_err(|status| from_status(&status))?
             .into_inner();
-        if let Some((_, store)) = self
-            .known_store()
-            .filter(|(known, _)| *known == description)
+        if let Some((known, store)) = self.known_store()
+            && known == description
         {
             return Ok(store);
         }
@@ -168,12 +166,9 @@ impl ClusterStore {
     /// Whether the store denied access, for example because credentials expired. If so, it is
     /// bypassed for a while.
     fn bypass_if_denied(&self, result: &Result<(), Error>) -> bool {
-        let Some(error) = result
-            .as_ref()
-            .err()
-            .filter(|error| error.code == Code::Forbidden)
-        else {
-            return false;
+        let error = match result {
+            Err(error) if error.code == Code::Forbidden => error,
+            _ => return false,
         };
         warn_fallback(error);
         let mut cached = lock(&self.cached);
@@ -350,8 +345,11 @@ async fn find_missing(service: &mut Service, blobs: &[Digest]) -> Result<Vec<Dig
     let request = v1::FindMissingBlobsRequest {
         digests: digest_bytes(blobs.iter().copied()),
     };
-    let missing = service.find_missing_blobs(request).await;
-    let missing = missing.map_err(|status| from_status(&status))?.into_inner();
+    let missing = service
+        .find_missing_blobs(request)
+        .await
+        .map_err(|status| from_status(&status))?
+        .into_inner();
     digests(&missing.digests).map_err(|error| protocol_error(&error.to_string()))
 }
 
@@ -360,11 +358,11 @@ async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Res
         let request = v1::GetBlobsRequest {
             digests: digest_bytes(batch.iter().copied()),
         };
-        let chunks = service
+        let mut chunks = service
             .get_blobs(request)
             .await
-            .map_err(|status| from_status(&status))?;
-        let mut chunks = chunks.into_inner();
+            .map_err(|status| from_status(&status))?
+            .into_inner();
         let mut writer = store.writer()?;
         while let Some(chunk) = chunks
             .message()
@@ -431,7 +429,13 @@ fn chunks(
             .flat_map(move |file| blob_chunks(blob, file))
             .chain(error)
     });
-    chunks.map_while(move |chunk| chunk.map_err(|error| *lock(&read_error) = Some(error)).ok())
+    chunks.map_while(move |chunk| match chunk {
+        Ok(chunk) => Some(chunk),
+        Err(error) => {
+            *lock(&read_error) = Some(error);
+            None
+        }
+    })
 }
 
 fn protocol_error(malformed: &str) -> Error {

@@ -67,26 +67,25 @@ fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Error> {
 /// Exchanges the token for a certificate.
 fn join(endpoints: &AddressList, token: &JoinToken, path: &Path) -> Result<Credentials, Error> {
     if token.role() != Some(Role::Worker) {
+        let detail = token
+            .role()
+            .map_or_else(String::new, |role| format!("the token's role is {role}"));
         return Err(
             Error::new(Code::Forbidden, "the token is not a worker token")
-                .with_detail(
-                    token
-                        .role()
-                        .map_or_else(String::new, |role| format!("the token's role is {role}")),
-                )
+                .with_detail(detail)
                 .with_help("dagmar token create worker    on the coordinator's host"),
         );
     }
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build();
-    let runtime = runtime.map_err(|error| {
-        Error::new(
-            Code::Internal,
-            format!("cannot start the async runtime: {error}"),
-        )
-    })?;
+        .build()
+        .map_err(|error| {
+            Error::new(
+                Code::Internal,
+                format!("cannot start the async runtime: {error}"),
+            )
+        })?;
     let key = MemberKey::generate()?;
     let attempt = || runtime.block_on(connection::join(endpoints, token, &key, path));
     retry_while_unreachable(endpoints, attempt)?;
@@ -127,8 +126,9 @@ pub fn certified_worker_id(credentials: &Credentials) -> Result<Option<WorkerId>
         return Ok(None);
     };
     let member = MemberCertificate::read(path)?.claims.member;
-    let id = member.filter(|member| member.role == Role::Worker);
-    let id = id.and_then(|member| u128::from_str_radix(&member.name, 16).ok());
+    let id = member
+        .filter(|member| member.role == Role::Worker)
+        .and_then(|member| u128::from_str_radix(&member.name, 16).ok());
     id.map(|id| Some(WorkerId(id))).ok_or_else(|| {
         Error::new(
             Code::Forbidden,

@@ -33,6 +33,13 @@ pub struct HealthCheck {
     search: Option<JoinHandle<Option<DiskCulprit>>>,
 }
 
+/// A monitored directory whose disk is full or read-only.
+struct DiskFault {
+    directory: PathBuf,
+    space: FileSystemStats,
+    shortage: DiskShortage,
+}
+
 impl HealthCheck {
     /// Makes the first check, whose result belongs in the first hello.
     pub fn start(data_dir: &Path, min_free_bytes: Option<u64>, driver: &mut WorkerDriver) -> Self {
@@ -72,28 +79,28 @@ impl HealthCheck {
     }
 
     fn evict_if_short(&self, driver: &mut WorkerDriver) {
-        if let Some((_, space, fault)) = self.find_fault() {
-            driver.evict_caches(space.bytes_to_evict(fault));
+        if let Some(fault) = self.find_fault() {
+            driver.evict_caches(fault.space.bytes_to_evict(fault.shortage));
         }
     }
 
     fn conclude(&mut self, driver: &mut WorkerDriver) {
-        let found = self
-            .find_fault()
-            .map(|(directory, _, fault)| (directory.to_owned(), fault));
+        let found = self.find_fault();
         if let Some(search) = self.search.take_if(|search| search.is_finished()) {
             if found.is_some()
                 && let Ok(Some(culprit)) = search.join()
             {
                 driver.kill_disk_culprit(culprit);
             }
-        } else if let (Some((directory, _)), None) = (&found, &self.search) {
+        } else if let Some(fault) = &found
+            && self.search.is_none()
+        {
             let lists = driver.list_trial_files();
             // Without a thread, the next check tries again.
-            self.search = start_search(directory.clone(), self.min_free_bytes, lists).ok();
+            self.search = start_search(fault.directory.clone(), self.min_free_bytes, lists).ok();
         }
 
-        self.last_fault = found.map(|(directory, fault)| describe(&directory, fault));
+        self.last_fault = found.map(|fault| describe(&fault.directory, fault.shortage));
         driver.report_health(self.last_fault.clone());
     }
 
@@ -102,14 +109,15 @@ impl HealthCheck {
         self.last_fault.clone()
     }
 
-    fn find_fault(&self) -> Option<(&Path, FileSystemStats, DiskShortage)> {
+    fn find_fault(&self) -> Option<DiskFault> {
         self.directories.iter().find_map(|directory| {
             let space = measure(directory)?;
-            Some((
-                directory.as_path(),
+            let shortage = space.shortage(self.min_free_bytes)?;
+            Some(DiskFault {
+                directory: directory.clone(),
                 space,
-                space.shortage(self.min_free_bytes)?,
-            ))
+                shortage,
+            })
         })
     }
 }

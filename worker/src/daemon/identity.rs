@@ -27,20 +27,20 @@ pub fn next_incarnation(
 ) -> Result<(WorkerId, Incarnation), Error> {
     files::remove_stale_temp_files(data_dir);
     let path = data_dir.join(FILE);
-    let previous = match fs::read(&path) {
+    let (previous_id, previous_number) = match fs::read(&path) {
         Ok(bytes) => decode(&bytes).map_err(|error| damaged(&path, &error))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => (random()?, 0),
         Err(error) => return Err(Error::storage("read", &path, &error)),
     };
 
-    let id = certified.map_or(previous.0, |id| id.0);
-    let number = previous.1 + 1;
+    let id = certified.map_or(previous_id, |id| id.0);
+    let number = previous_number + 1;
     let mut bytes = Vec::new();
     let body = [&id.to_be_bytes()[..], &number.to_be_bytes()].concat();
     envelope::seal_into(EnvelopeKind::WorkerIdentity, VERSION, &body, &mut bytes);
     files::replace_durably(&path, &bytes)?;
-    let epoch = records_epoch(data_dir, lock, id);
-    let epoch = epoch.map_err(|error| Error::storage("write to", data_dir, &error))?;
+    let epoch = records_epoch(data_dir, lock, id)
+        .map_err(|error| Error::storage("write to", data_dir, &error))?;
     let nonce = u64::from(epoch) << 32 | u64::from(random()? as u32);
     Ok((WorkerId(id), Incarnation { number, nonce }))
 }

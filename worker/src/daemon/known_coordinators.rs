@@ -11,7 +11,7 @@ const FILE: &str = "coordinators";
 #[derive(Clone)]
 pub struct KnownCoordinators {
     path: PathBuf,
-    /// Another `--join` may lead to another cluster.
+    /// The saved list is used only with this `--join`, because another may name another cluster.
     join_argument: String,
 }
 
@@ -24,10 +24,10 @@ impl KnownCoordinators {
     ) -> KnownCoordinators {
         let path = data_dir.join(FILE);
         let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let known = text
-            .split_once('\n')
-            .filter(|(saved_argument, _)| *saved_argument == join_argument);
-        if let Some(Ok(known)) = known.map(|(_, addresses)| AddressList::parse(addresses)) {
+        if let Some((saved_argument, addresses)) = text.split_once('\n')
+            && saved_argument == join_argument
+            && let Ok(known) = AddressList::parse(addresses)
+        {
             endpoints.extend(known.all());
         }
         KnownCoordinators {

@@ -74,13 +74,13 @@ pub fn start(
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
-        .build();
-    let runtime = runtime.map_err(|error| {
-        Error::new(
-            Code::Internal,
-            format!("cannot start the network threads: {error}"),
-        )
-    })?;
+        .build()
+        .map_err(|error| {
+            Error::new(
+                Code::Internal,
+                format!("cannot start the network threads: {error}"),
+            )
+        })?;
     runtime.spawn(stop_on_signal(preemption, events.clone()));
     runtime.spawn(log_upload::upload_to_all(join.clone(), events.clone()));
     runtime.spawn(stay_connected(join, events));
@@ -156,18 +156,15 @@ async fn run_stream(
     let (open, closed) = oneshot::channel();
 
     // The server answers the call with the headers of its response, before any message.
-    let responses = service.lease(UnboundedReceiverStream::new(requests)).await;
-    let responses = responses.map_err(|status| from_status(&status))?;
-    let _ = send_event(
-        events,
-        DaemonEvent::Opened(
-            stream,
-            LeaseSender {
-                messages,
-                _open: open,
-            },
-        ),
-    );
+    let responses = service
+        .lease(UnboundedReceiverStream::new(requests))
+        .await
+        .map_err(|status| from_status(&status))?;
+    let sender = LeaseSender {
+        messages,
+        _open: open,
+    };
+    let _ = send_event(events, DaemonEvent::Opened(stream, sender));
     let mut background = JoinSet::new();
     if responses.metadata().contains_key(FORWARDED_HEADER) {
         background.spawn(log_upload::upload_through(
@@ -228,7 +225,8 @@ async fn read_responses(
         };
 
         // Until the coordinator answers the hello, it may still refuse this worker.
-        if !std::mem::replace(&mut is_accepted, true) {
+        if !is_accepted {
+            is_accepted = true;
             tracing::info!(coordinator = %join.endpoints, name = join.name, "joined");
             systemd::status(format_args!("connected to {}", join.endpoints));
         }

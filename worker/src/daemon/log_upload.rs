@@ -143,7 +143,7 @@ impl Upload {
         let mut written = None;
         let mut reported = None;
         loop {
-            // First, so that no output of a removed run is sent.
+            // Apply removals first, so that no output of a removed run is sent.
             if std::mem::take(&mut self.has_removals) || removals.is_retry_due() {
                 removals.sync().await;
             }
@@ -161,7 +161,8 @@ impl Upload {
             }
 
             let total = join.segments.written();
-            if written.replace(total) != Some(total) {
+            if written != Some(total) {
+                written = Some(total);
                 for segment in segments_in(&directory)? {
                     self.upload_segment(&directory, segment).await?;
                 }
@@ -223,12 +224,9 @@ impl Upload {
     /// Applies a response. Returns false if it was unsolicited.
     fn apply(&mut self, response: &v1::StoreLogsResponse) -> bool {
         self.has_removals |= response.has_removals;
-        self.stored.extend(
-            response
-                .segments
-                .iter()
-                .map(|stored| (stored.segment, stored.length)),
-        );
+        for stored in &response.segments {
+            self.stored.insert(stored.segment, stored.length);
+        }
         !response.has_removals
     }
 }

@@ -259,12 +259,15 @@ impl Daemon {
                         self.lease_stream.take_if(|(current, _)| *current == stream);
                     }
                     DaemonEvent::RunsRemoved(namespace, blobs, reply) => {
-                        // Without a reader the connection has ended, and the next one asks again.
+                        // This fails only if the connection has ended. The next one asks again.
                         let _ = reply.send(self.driver.purge(&namespace, blobs.into()));
                     }
                     DaemonEvent::Wake => {}
-                    DaemonEvent::Detach if self.retirement.expire_now(now.boot) => {}
                     DaemonEvent::Detach => {
+                        // An ephemeral worker has no successor, so it waits for its steps.
+                        if self.retirement.expire_now(now.boot) {
+                            continue;
+                        }
                         systemd::stopping();
                         self.return_unstarted(events, &mut outputs)?;
                         tracing::info!(
@@ -401,8 +404,10 @@ pub fn stop_tasks(data_dir: &Path) -> Result<(), Error> {
     let confined = tenants::existing(data_dir)
         .into_iter()
         .map(TenantId::Confined);
-    let mut all = confined.chain([TenantId::Unconfined]);
-    all.try_for_each(|id| tenants::stop_tasks(&tenants::directory(data_dir, &id)))
+    for id in confined.chain([TenantId::Unconfined]) {
+        tenants::stop_tasks(&tenants::directory(data_dir, &id))?;
+    }
+    Ok(())
 }
 
 /// Creates the data directory, private to this user, and returns its canonical path.
@@ -421,8 +426,8 @@ fn lock_data_dir(data_dir: &Path) -> Result<File, Error> {
         .create(true)
         .truncate(false)
         .write(true)
-        .open(&path);
-    let file = file.map_err(|error| Error::storage("open", &path, &error))?;
+        .open(&path)
+        .map_err(|error| Error::storage("open", &path, &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => {

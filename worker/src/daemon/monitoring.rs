@@ -87,8 +87,8 @@ fn serve(address: SocketAddr, health: Arc<Health>, data_dir: &Path) -> Result<()
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build();
-    let runtime = runtime.map_err(listen_error)?;
+        .build()
+        .map_err(listen_error)?;
     let listener = runtime
         .block_on(tokio::net::TcpListener::bind(address))
         .map_err(listen_error)?;

@@ -47,14 +47,12 @@ impl Removals {
         join: &JoinConfig,
         events: Sender<DaemonEvent>,
     ) -> Removals {
-        let service = WorkerServiceClient::new(connection.clone());
-        let service = service.max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let worker = join.worker;
-        let segments = join.segments.clone();
+        let service = WorkerServiceClient::new(connection.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX);
         Removals {
             service,
-            worker,
-            segments,
+            worker: join.worker,
+            segments: join.segments.clone(),
             events,
             last_applied: 0,
             failed_at: None,
@@ -83,16 +81,20 @@ impl Removals {
                 worker_id: worker_id_bytes(self.worker),
                 after_sequence: self.last_applied,
             };
-            let removal = self.service.get_next_removal(request).await;
-            let removal = removal.map_err(|status| from_status(&status))?.into_inner();
+            let removal = self
+                .service
+                .get_next_removal(request)
+                .await
+                .map_err(|status| from_status(&status))?
+                .into_inner();
             let blobs = digests(&removal.digests)
                 .map_err(|malformed| Error::new(Code::Newer, malformed.to_string()))?;
             let namespace = Namespace::from_field(&removal.namespace)?;
             let segments = self.segments.clone();
             let number = removal.sequence;
-            let cleaned =
-                tokio::task::spawn_blocking(move || purge_output(&segments, &removal)).await;
-            cleaned.map_err(|error| Error::new(Code::Internal, error.to_string()))??;
+            tokio::task::spawn_blocking(move || purge_output(&segments, &removal))
+                .await
+                .map_err(|error| Error::new(Code::Internal, error.to_string()))??;
             if number == 0 {
                 return Ok(true);
             }
@@ -109,7 +111,7 @@ impl Removals {
             Some(purge) if purge.number == number => (purge, Duration::ZERO),
             _ => {
                 let (reply, answers) = oneshot::channel();
-                // Without a reply this daemon ends, and the next one asks again.
+                // This fails only if the daemon is exiting. The next daemon repeats the removal.
                 let _ = send_event(
                     &self.events,
                     DaemonEvent::RunsRemoved(namespace, blobs, reply),
@@ -144,8 +146,9 @@ fn purge_output(segments: &LogStore, removal: &v1::Removal) -> Result<(), Error>
 
     if let Some(since) = &removal.earliest_output_time {
         let attempts = removal.fences.iter().copied().map(Fence).collect();
-        let redacted = segments.redact_attempts(&attempts, system_time(since));
-        redacted.map_err(|error| to_error(error.to_string()))?;
+        segments
+            .redact_attempts(&attempts, system_time(since))
+            .map_err(|error| to_error(error.to_string()))?;
     }
 
     if let Some(time) = &removal.output_cutoff_time {

@@ -130,7 +130,8 @@ impl Tenants {
         let mut limits = StepLimits::set_up(!arguments.no_cgroups, max_processes, min_free_bytes);
         let mut broker = None;
         if id.is_confined() {
-            // Steps own its parent, and must not be able to keep the worker from starting.
+            // Errors are ignored: steps own the parent directory, and must not be able to keep the
+            // worker from starting.
             let _ = run_as::impersonate(|| create_private_dir(&root.join(CACHE_DIR)));
             if let Some(user) = &rights.user {
                 secrets.check_files_are_private()?;
@@ -272,38 +273,38 @@ fn granted<T: Clone>(grants: &[Granted<T>], namespace: &Namespace) -> Vec<T> {
 /// Lets the user, and no other, reach the directories of steps in `root`. Everything else there is
 /// inaccessible, including later files.
 fn grant_access(user: &RunAs, id: &TenantId, root: &Path) -> io::Result<()> {
-    let set = |directory: &Path, gid, mode| {
-        fs::create_dir_all(directory)?;
-        // The directory may have belonged to this user, who could then open it again.
-        lchown(directory, Some(0), Some(gid))?;
-        set_mode(directory, mode)
-    };
-
     for entry in fs::read_dir(root)? {
         let path = entry?.path();
-        if !STEP_DIRS
+        let is_for_steps = STEP_DIRS
             .iter()
             .chain(&[WORK_DIR, NAMESPACES_DIR])
-            .any(|name| path.ends_with(name))
-        {
+            .any(|name| path.ends_with(name));
+        if !is_for_steps {
             lchown(&path, Some(0), None)?;
             set_mode(&path, 0o700)?;
         }
     }
 
     // Files made inside get the group of these directories.
-    STEP_DIRS
-        .iter()
-        .try_for_each(|name| set(&root.join(name), user.gid, 0o2710))?;
+    for name in STEP_DIRS {
+        create_root_owned_dir(&root.join(name), user.gid, 0o2710)?;
+    }
     user.chown_tree(&root.join(WORK_DIR))?;
     set_mode(&root.join(WORK_DIR), 0o700)?;
     if id.is_confined() {
-        return set(root, user.gid, 0o710);
+        return create_root_owned_dir(root, user.gid, 0o710);
     }
 
     // The users of all namespaces pass through these.
-    set(&root.join(NAMESPACES_DIR), 0, 0o711)?;
-    set(root, user.gid, 0o711)
+    create_root_owned_dir(&root.join(NAMESPACES_DIR), 0, 0o711)?;
+    create_root_owned_dir(root, user.gid, 0o711)
+}
+
+fn create_root_owned_dir(directory: &Path, gid: u32, mode: u32) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    // The directory may have belonged to the task user, who could then change its mode back.
+    lchown(directory, Some(0), Some(gid))?;
+    set_mode(directory, mode)
 }
 
 /// The variables that all processes of a tenant get.
@@ -362,18 +363,15 @@ fn inherited_variables() -> Vec<(OsString, OsString)> {
         "OTEL_TRACES_EXPORTER",
         "OTEL_SDK_DISABLED",
     ];
-    let is_thread_count =
-        |(name, _): &(OsString, OsString)| thread_counts::is_variable(name.as_encoded_bytes());
-    let counts = thread_counts::own_environment().filter(is_thread_count);
+    let counts = thread_counts::own_environment()
+        .filter(|(name, _)| thread_counts::is_variable(name.as_encoded_bytes()));
     variables(INHERITED).into_iter().chain(counts).collect()
 }
 
-/// The values of those of `names` that are set in this process.
+/// The variables of this process that have one of these names.
 fn variables<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<(OsString, OsString)> {
-    let values = names
+    names
         .into_iter()
-        .map(|name| (OsString::from(name), std::env::var_os(name)));
-    values
-        .filter_map(|(name, value)| Some((name, value?)))
+        .filter_map(|name| Some((OsString::from(name), std::env::var_os(name)?)))
         .collect()
 }

@@ -39,15 +39,14 @@ pub fn parse_task_user(text: &str) -> Result<(Namespace, String), Error> {
 }
 
 pub fn parse_uids(text: &str) -> Result<RangeInclusive<u32>, &'static str> {
-    let parse = |(first, last): (&str, &str)| Some(first.parse().ok()?..=last.parse().ok()?);
-    let range = text.split_once('-').and_then(parse);
-    let range =
-        range.filter(|uids| !uids.is_empty() && !uids.contains(&0) && !uids.contains(&u32::MAX));
-    range.ok_or("expected a range of user IDs, such as 50000-59999")
+    text.split_once('-')
+        .and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?))
+        .filter(|uids| !uids.is_empty() && !uids.contains(&0) && !uids.contains(&u32::MAX))
+        .ok_or("expected a range of user IDs, such as 50000-59999")
 }
 
 pub struct TaskUsers {
-    /// Those of `--task-user`. Empty if steps run as the user of the worker.
+    /// The users from `--task-user`. Empty if steps run as the user of the worker.
     named: BTreeMap<Namespace, RunAs>,
     uids: RangeInclusive<u32>,
     data_dir: Box<Path>,
@@ -62,12 +61,10 @@ impl TaskUsers {
             .map(|user| (Namespace::DEFAULT, user))
             .into_iter()
             .collect();
-        let uids = arguments.namespace_uids.clone();
-        let data_dir = data_dir.into();
         let mut users = TaskUsers {
             named,
-            uids,
-            data_dir,
+            uids: arguments.namespace_uids.clone(),
+            data_dir: data_dir.into(),
         };
         for (namespace, name) in requested {
             match choose(Some(name))? {
@@ -117,7 +114,7 @@ impl TaskUsers {
         }
     }
 
-    /// The user of the tenant in `root`; None for that of the worker.
+    /// The user of the tenant in `root`; None if its steps run as the worker's own user.
     pub fn of(&self, id: &TenantId, root: &Path) -> Result<Option<RunAs>, Error> {
         let mut user = match self.named.get(&id.namespace()) {
             Some(user) => user.clone(),
@@ -126,7 +123,8 @@ impl TaskUsers {
         };
 
         if id.is_confined() {
-            // These would lead to the files of other namespaces, directly or through root.
+            // These groups would give access to the files of other namespaces, directly or through
+            // root.
             let mut forbidden: Vec<u32> = self.named.values().map(|other| other.gid).collect();
             forbidden.extend(group_ids(&["root", "docker"]).chain(engine_groups()));
             user.groups
@@ -175,20 +173,22 @@ impl TaskUsers {
     }
 
     fn allocate(&self, namespace: &Namespace, root: &Path) -> Result<RunAs, Error> {
-        let is_writable = |dir: &&Path| {
-            create_private_dir(dir).is_ok() && rustix::fs::access(*dir, Access::WRITE_OK).is_ok()
-        };
+        let host_claims = Path::new(HOST_CLAIMS_DIR);
         let own_claims = self.data_dir.join(OWN_CLAIMS_DIR);
-        let claims = Some(Path::new(HOST_CLAIMS_DIR))
-            .filter(is_writable)
-            .unwrap_or(&own_claims);
+        let is_host_writable = create_private_dir(host_claims).is_ok()
+            && rustix::fs::access(host_claims, Access::WRITE_OK).is_ok();
+        let claims = if is_host_writable {
+            host_claims
+        } else {
+            &own_claims
+        };
         create_private_dir(claims)?;
         let accounts = ACCOUNT_FILES.into_iter().flat_map(ids_in).map(|(_, id)| id);
         let taken = accounts
             .chain(self.named.values().flat_map(|user| [user.uid, user.gid]))
             .collect();
-        let uid = claim(claims, root, &self.uids, &taken);
-        let uid = uid.map_err(|error| Error::storage("write to", claims, &error))?;
+        let uid = claim(claims, root, &self.uids, &taken)
+            .map_err(|error| Error::storage("write to", claims, &error))?;
         let user = uid.map(|uid| RunAs::new(uid, uid, &format!("dagmar-{namespace}")));
         let Some(mut user) = user.filter(|user| user.check().is_ok()) else {
             // In a user namespace, only a few IDs exist. The next start may have a better range.
@@ -258,15 +258,16 @@ fn group_ids(names: &[&str]) -> impl Iterator<Item = u32> {
 
 /// The names and IDs in `/etc/passwd` or `/etc/group`.
 fn ids_in(file: &str) -> Vec<(String, u32)> {
-    let parse = |line: &str| {
-        let mut fields = line.split(':');
-        Some((fields.next()?.to_owned(), fields.nth(1)?.parse().ok()?))
-    };
     fs::read_to_string(file)
         .unwrap_or_default()
         .lines()
-        .filter_map(parse)
+        .filter_map(parse_name_and_id)
         .collect()
+}
+
+fn parse_name_and_id(line: &str) -> Option<(String, u32)> {
+    let mut fields = line.split(':');
+    Some((fields.next()?.to_owned(), fields.nth(1)?.parse().ok()?))
 }
 
 #[cfg(test)]

@@ -130,7 +130,7 @@ struct Contents {
 }
 
 impl Mailbox {
-    /// Adds a request without waking the tenant, so that those of one tick form a batch.
+    /// Adds a request without waking the tenant, so that the requests of one tick form a batch.
     pub fn push(&self, request: Request) {
         lock(&self.contents).requests.push(request);
     }
@@ -157,7 +157,8 @@ impl Mailbox {
         let waited = self
             .bell
             .wait_timeout_while(contents, timeout, |contents| !contents.has_rung);
-        waited.unwrap_or_else(PoisonError::into_inner).0.has_rung = false;
+        let (mut contents, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        contents.has_rung = false;
     }
 
     pub fn take(&self) -> Vec<Request> {

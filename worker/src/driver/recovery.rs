@@ -20,7 +20,7 @@ use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial};
 #[derive(Default)]
 pub(super) struct Recovery {
     pub leases: Vec<RecoveredLease>,
-    /// The tasks of those that still run.
+    /// The tasks of the leases that still run.
     pub tasks: BTreeMap<Fence, Arc<Task>>,
     /// If the earlier daemon has crashed: how far its trials without an outcome had come.
     pub crashed: BTreeMap<Fence, LeaseState>,

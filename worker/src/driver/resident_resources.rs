@@ -102,11 +102,7 @@ impl Room {
             if waiter.awaited_process_sets.is_none() && self.make_room(fence, &mut requests) {
                 waiter.awaited_process_sets = Some(self.exiting_beside(&waiter.tenant).collect());
             }
-            let is_awaited = |awaited: &Vec<u64>| {
-                self.exiting_beside(&waiter.tenant)
-                    .any(|set| awaited.contains(&set))
-            };
-            if waiter.awaited_process_sets.as_ref().is_none_or(is_awaited) {
+            if self.must_wait(&waiter) {
                 self.waiting.insert(fence, waiter);
             } else {
                 requests.push(RoomRequest::Proceed {
@@ -116,6 +112,14 @@ impl Room {
             }
         }
         requests
+    }
+
+    fn must_wait(&self, waiter: &Waiter) -> bool {
+        let Some(awaited) = &waiter.awaited_process_sets else {
+            return true;
+        };
+        self.exiting_beside(&waiter.tenant)
+            .any(|set| awaited.contains(&set))
     }
 
     /// Returns whether the idle processes fit beside the dispatched trials, in all resources of
@@ -131,7 +135,8 @@ impl Room {
         has_room
     }
 
-    /// The tenant whose idle processes hold the most goes first.
+    /// Returns whether the idle processes leave enough of a resource. If not, asks the tenant whose
+    /// idle processes hold the most to release the excess.
     fn shrink_idle(&mut self, resource: &str, requests: &mut Vec<RoomRequest>) -> bool {
         let leased = self
             .leased
@@ -168,7 +173,7 @@ impl Room {
         false
     }
 
-    /// A tenant's supervisor waits for its own process sets.
+    /// The exiting process sets of all other tenants. A tenant's supervisor waits for its own sets.
     fn exiting_beside(&self, tenant: &TenantId) -> impl Iterator<Item = u64> {
         let others = self
             .holdings

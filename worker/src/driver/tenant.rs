@@ -38,7 +38,7 @@ use crate::task::start_failure::spawn_failure_outcome;
 const RESTART_DELAY: Duration = Duration::from_millis(250);
 const NO_SUPERVISOR: &str =
     "the supervisor process exits on startup; check the process limit (`ulimit -u`)";
-/// That of a main thread, for values and directories that are deeply nested.
+/// The stack size of a main thread, for values and directories that are deeply nested.
 const STACK_BYTES: usize = 8 << 20;
 
 /// What all tenants share.
@@ -132,10 +132,11 @@ pub(super) fn spawn(
             let tenant = Tenant::start(id.clone(), parts, host.clone(), own_mailbox);
             tenant.and_then(Tenant::serve).map_err(TenantError::Start)
         });
-        host.report(
-            id,
-            vec![result.map_or_else(Report::Failed, |()| Report::Exited)],
-        );
+        let report = match result {
+            Ok(()) => Report::Exited,
+            Err(error) => Report::Failed(error),
+        };
+        host.report(id, vec![report]);
     };
 
     thread::Builder::new()
@@ -210,7 +211,7 @@ impl Tenant {
             shared_python: config.shared_python.clone(),
         });
 
-        // Only now are the adopted attempts known.
+        // The broker starts only after adoption, or it would refuse the adopted attempts.
         if let Some(broker) = &broker {
             broker.serve(stages.attempts(), config.limits.clone().unwrap_or_default())?;
         }
@@ -279,7 +280,9 @@ impl Tenant {
         // A lost tenant finds its stops here, before it starts anything.
         let mut exit = None;
         for request in self.mailbox.take() {
-            exit = self.handle(request)?.or(exit);
+            if let Some(requested) = self.handle(request)? {
+                exit = Some(requested);
+            }
         }
         self.dispatch();
         self.report();
@@ -325,7 +328,7 @@ impl Tenant {
                     warn!("cannot delete the files of removed runs: {error}; retrying");
                     false
                 });
-                // Whoever has stopped waiting asks again.
+                // If the requester has stopped waiting, it asks again later.
                 let _ = reply.send(is_purged);
             }
             Request::ListFiles(reply) => drop(reply.send(self.runner.trial_files())),
@@ -376,8 +379,9 @@ impl Tenant {
         if is_idle {
             self.expire_homes(Duration::ZERO);
         }
-        let compacted = self.runner.compact(is_idle);
-        compacted.map_err(|error| Error::storage("clean up", &self.config.root, &error))?;
+        self.runner
+            .compact(is_idle)
+            .map_err(|error| Error::storage("clean up", &self.config.root, &error))?;
         self.stages.purge(blobs, is_idle)
     }
 
@@ -397,11 +401,8 @@ impl Tenant {
         let mut inputs = std::mem::take(&mut self.inputs);
         for input in &mut inputs {
             if let AgentInput::ProcessEnded(Outcome { fence, status, .. }) = input
-                && self
-                    .host
-                    .preemption
-                    .as_ref()
-                    .is_some_and(|preemption| preemption.caused(status))
+                && let Some(preemption) = &self.host.preemption
+                && preemption.caused(status)
             {
                 *input = AgentInput::ProcessStopped { fence: *fence };
             }
@@ -442,7 +443,7 @@ impl Tenant {
 
     fn run(&mut self, start: StartTrial, needs_room: bool) -> io::Result<()> {
         let fence = start.fence;
-        // Without one, it waits for a resident process.
+        // A trial that is not admitted yet waits for a resident process.
         let Some(admitted) = self.runner.admit(start, &self.stages) else {
             return Ok(());
         };
@@ -469,7 +470,8 @@ impl Tenant {
         Ok(())
     }
 
-    fn begin_in_resident(&mut self, (start, files): Assignment) -> io::Result<()> {
+    fn begin_in_resident(&mut self, assignment: Assignment) -> io::Result<()> {
+        let Assignment { start, files } = assignment;
         self.stages.assign_resident(&start, &files);
         let Some(workspace) = self.stages.ready_workspace(&start) else {
             return self.begin(start);
@@ -623,8 +625,8 @@ impl Tenant {
                 }
                 StagedTrial::Prepared(StartTrial { fence, .. }, Err(error)) => {
                     if is_staging_failure(&error) {
-                        let reason = error_text("cannot fetch input files", &error);
-                        let reason = reason.replace('\n', "; ");
+                        let reason =
+                            error_text("cannot fetch input files", &error).replace('\n', "; ");
                         let output = DriverOutput::StagingFailed(reason.clone());
                         self.outbox.push(Report::Owner(output));
                         self.inputs

@@ -14,11 +14,12 @@ pub(super) const CHECK_INTERVAL: Span = Span::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// It takes over from an earlier daemon, and the first hello waits for that.
+    /// The tenant takes over from an earlier daemon, and the first hello waits for that.
     Adopting,
-    /// The same, but the agent was told that all of its trials run.
+    /// The tenant still adopts, but the wait has timed out. The agent assumes that all of its
+    /// trials run.
     AdoptingLate,
-    /// It starts for its first trial.
+    /// The tenant starts for its first trial.
     Starting,
     Running,
     Exited,
@@ -29,7 +30,7 @@ pub(super) struct TenantHandle {
     pub phase: Phase,
     /// The dispatched trials that have not ended.
     pub open: BTreeSet<Fence>,
-    /// Those of them that it was asked to stop.
+    /// The open trials that the tenant was asked to stop.
     pub stopping: BTreeSet<Fence>,
     pub fault: Option<String>,
     pub publish_stall: Option<String>,

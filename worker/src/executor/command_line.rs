@@ -105,19 +105,21 @@ impl CommandLine {
     /// Prepends a launcher that runs before the command or wraps it.
     fn prefixed_with(self, prefix: &[impl AsRef<OsStr>]) -> Option<CommandLine> {
         let mut argv = PackedStrings::new();
-        let is_valid = prefix
-            .iter()
-            .all(|word| argv.push(word.as_ref().as_bytes()))
-            && self
-                .argv
-                .view()
-                .iter()
-                .all(|word| argv.push(word.to_bytes()));
-        is_valid.then_some(CommandLine { argv, ..self })
+        for word in prefix {
+            if !argv.push(word.as_ref().as_bytes()) {
+                return None;
+            }
+        }
+        for word in self.argv.view().iter() {
+            if !argv.push(word.to_bytes()) {
+                return None;
+            }
+        }
+        Some(CommandLine { argv, ..self })
     }
 
-    /// Connects the process to a terminal. Outside of its session the terminal stops no reader in
-    /// the background, so nothing else has to change.
+    /// Connects the process to a terminal. The process is outside the terminal's session, so job
+    /// control does not stop it when it reads.
     fn on_terminal(self, terminal: &Path) -> Option<CommandLine> {
         let script = if terminal.is_dir() {
             DUMP_ENVIRONMENT_SCRIPT
@@ -166,7 +168,7 @@ fn base_command_line(
                 Shell::Sh | Shell::Bash | Shell::ShNoErrexit => {
                     exported_variables::with_preamble(text, &task.returns)
                 }
-                // Not every language has exports.
+                // A custom interpreter may not understand the preamble, which is shell code.
                 Shell::Custom(_) => (text.into(), false),
             };
 
@@ -197,14 +199,14 @@ fn base_command_line(
 
 fn pack(argv: &[impl AsRef<str>], program: &str, collects_exports: bool) -> Option<CommandLine> {
     let mut packed = PackedStrings::new();
-    let is_valid = argv
-        .iter()
-        .all(|word| packed.push(word.as_ref().as_bytes()));
-    let argv = packed;
-    let program = program.to_owned();
-    is_valid.then_some(CommandLine {
-        argv,
-        program,
+    for word in argv {
+        if !packed.push(word.as_ref().as_bytes()) {
+            return None;
+        }
+    }
+    Some(CommandLine {
+        argv: packed,
+        program: program.to_owned(),
         collects_exports,
         virtual_env: None,
     })

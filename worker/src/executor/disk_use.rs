@@ -62,10 +62,8 @@ pub(crate) fn start_search(
             let trials: Vec<(Fence, TrialFiles)> = lists.flatten().collect();
             let files = trials.iter().map(|(_, files)| files);
             let (index, message) = find_culprit(&directory, min_free_bytes, files)?;
-            Some(DiskCulprit {
-                fence: trials[index].0,
-                message,
-            })
+            let (fence, _) = trials[index];
+            Some(DiskCulprit { fence, message })
         })
 }
 
@@ -106,37 +104,29 @@ impl TrialFiles {
 
     /// The error message, if this trial has filled the disk of one of its directories.
     pub fn fault(&self, min_free_bytes: Option<u64>) -> Option<String> {
-        let blame =
-            |(path, _): &(PathBuf, _)| find_culprit(path, min_free_bytes, [self].into_iter());
         self.directories
             .iter()
-            .find_map(blame)
+            .find_map(|(path, _)| find_culprit(path, min_free_bytes, iter::once(self)))
             .map(|(_, message)| message)
     }
 
     /// What was written since the start. The project and the inputs are older.
     fn written(&self, device: u64) -> DiskUse {
-        let walk = |root| {
-            WalkDir::new(root)
-                .follow_root_links(false)
-                .same_file_system(true)
-        };
-
         let since_us = self.started_at.0.saturating_sub(FILE_CLOCK_LAG_US);
         let is_new = |file: &fs::Metadata| {
             file.ctime().saturating_mul(1_000_000) + file.ctime_nsec() / 1_000 >= since_us
         };
-        let is_on_device = |path| fs::metadata(path).is_ok_and(|metadata| metadata.dev() == device);
         let _entered = self.rights.enter();
         run_as::impersonate(|| {
             let mut total = DiskUse::default();
-            for (root, disk) in self
-                .directories
-                .iter()
-                .filter(|(path, _)| is_on_device(path))
-            {
+            for (root, disk) in &self.directories {
+                if !fs::metadata(root).is_ok_and(|metadata| metadata.dev() == device) {
+                    continue;
+                }
                 total.before = *disk;
-                let files = walk(root)
+                let files = WalkDir::new(root)
+                    .follow_root_links(false)
+                    .same_file_system(true)
                     .into_iter()
                     .filter_map(|entry| entry.ok()?.metadata().ok());
                 for file in files.filter(|file| !file.is_dir() && is_new(file)) {

@@ -45,10 +45,11 @@ pub fn recover(
 
         // Parsing outputs requires the types and parameters of the start message.
         let is_readable = entry.is_some()
-            || !output.exists() && !exported_variables::exports_path(&output).exists();
+            || (!output.exists() && !exported_variables::exports_path(&output).exists());
         let running = restore_running(config, *fence, entry, None, output, None);
 
-        // Its inputs would have to be checked.
+        // A trial with inputs is not recovered, because only publishing checks that they are
+        // intact.
         let has_inputs = running
             .attempt
             .as_ref()

@@ -39,7 +39,7 @@ impl GpuClaims {
         lock(&self.table).insert(self.tenant.clone(), names);
     }
 
-    /// Adds `count` of the `offered` GPUs that nobody holds; None if there are too few.
+    /// Adds `count` of the `offered` GPUs that no tenant holds; None if there are too few.
     fn claim(&self, offered: &[String], count: usize) -> Option<Vec<String>> {
         let mut table = lock(&self.table);
         let is_free = |name: &&String| !table.values().flatten().any(|held| held == *name);
@@ -103,7 +103,8 @@ impl GpuAllocator {
         self.claims.set(held.cloned().collect());
     }
 
-    /// The same for a trial in a resident process, whose trials all get the same GPUs.
+    /// Like [`allocate`](Self::allocate), for a trial in a resident process, whose trials all get
+    /// the same GPUs.
     pub fn allocate_in_process_set(&mut self, fence: Fence, task: &Task, process_set: u64) -> bool {
         if let Some(names) = self.process_sets.get(&process_set) {
             self.restore(fence, names.clone());
@@ -142,9 +143,9 @@ impl GpuAllocator {
 
     /// Adds the variable that names the GPUs of a trial, unless its step sets that variable.
     pub fn add_variable(&self, start: &StartTrial, additions: &mut PackedStrings) {
-        let is_set = |(name, _): &(String, String)| name == VISIBLE_GPUS;
+        let declared = &start.task.environment.env;
         if let Some(gpus) = self.visible_to(start.fence)
-            && !start.task.environment.env.iter().any(is_set)
+            && !declared.iter().any(|(name, _)| name == VISIBLE_GPUS)
         {
             additions.push_entry(VISIBLE_GPUS, gpus.as_bytes());
         }

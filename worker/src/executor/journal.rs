@@ -73,23 +73,23 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
             break;
         };
         match decoder.decode_bytes(message) {
-            Ok(starts) => entries.extend(starts.into_iter().map(|start| {
-                let fence = start.fence;
-                let gpus = words_after(lines, &fence.to_string())
-                    .map(str::to_owned)
-                    .collect();
-                let process_set =
-                    words_after(lines, &format!("pool-{fence}")).find_map(|word| word.parse().ok());
-                (
-                    fence,
-                    JournalEntry {
+            Ok(starts) => {
+                for start in starts {
+                    let fence = start.fence;
+                    let gpus = words_after(lines, &fence.to_string())
+                        .map(str::to_owned)
+                        .collect();
+                    let process_set = words_after(lines, &format!("pool-{fence}"))
+                        .find_map(|word| word.parse().ok());
+                    let entry = JournalEntry {
                         start,
                         segment,
                         gpus,
                         process_set,
-                    },
-                )
-            })),
+                    };
+                    entries.insert(fence, entry);
+                }
+            }
             Err(error) => {
                 warn!("cannot read the journal of running steps: {error}");
                 break;
@@ -158,10 +158,7 @@ impl Journal {
 
     /// Compacts the file to the trials that are still running.
     pub fn compact(&mut self) -> io::Result<()> {
-        let running = std::mem::take(&mut self.running);
-        *self = Journal::create(&self.path, running.clone()).inspect_err(|_| {
-            self.running = running;
-        })?;
+        *self = Journal::create(&self.path, self.running.clone())?;
         Ok(())
     }
 

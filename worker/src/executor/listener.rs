@@ -114,7 +114,7 @@ impl Listener {
                     outputs::remove(&output, collects_exports);
                 }
             }
-            // After a crash only the files have the outputs.
+            // Keep the output files: after a crash, they would be the only copy.
             Err(error) => error!("cannot record finished steps: {error}; retrying"),
         }
         std::mem::take(&mut self.reports)
@@ -156,12 +156,12 @@ impl Listener {
             Event::ForkUnavailable { reason } => {
                 info!("warm starts are disabled for Python steps: {reason}")
             }
-            Event::ProcessSetReleased { process_set } => drop(
+            Event::ProcessSetReleased { process_set } => {
                 self.shared
                     .trials()
                     .released_process_sets
-                    .remove(&process_set),
-            ),
+                    .remove(&process_set);
+            }
             Event::Welcome { .. } => {}
         }
     }
@@ -215,10 +215,8 @@ impl Listener {
             status_of(exited)
         };
 
-        // Such a trial is not published.
-        if matches!(exit_status, None | Some(TrialStatus::Cancelled))
-            && running.task_and_dir.0.is_traced()
-        {
+        // A killed or cancelled trial skips publishing, which would remove the tracer's report.
+        if matches!(exit_status, None | Some(TrialStatus::Cancelled)) && running.task.is_traced() {
             outputs::remove_report(&running.output);
         }
         let Some(exit_status) = exit_status else {
@@ -237,7 +235,7 @@ impl Listener {
         } else {
             self.diagnose(&running, exited, exit_status, disk_fault)
         };
-        let usage = usage_of(&running.task_and_dir.0, exited.usage, &mut verdict.outputs);
+        let usage = usage_of(&running.task, exited.usage, &mut verdict.outputs);
         self.shared
             .trials()
             .cold_steps
@@ -299,7 +297,7 @@ impl Listener {
         if let Some(message) = disk_fault.or_else(|| self.limit_message(running, exited)) {
             self.append_stderr(Fence(exited.fence), format!("{message}\n").as_bytes());
         }
-        let message = match running.task_and_dir.0.time_limit {
+        let message = match running.task.time_limit {
             Some(limit) if exited.cause == ExitCause::LoadTimeLimit => load_timeout(limit),
             _ => String::new(),
         };
@@ -347,10 +345,9 @@ impl Listener {
     }
 
     fn request_publishing(&mut self, running: RunningTrial, outcome: Outcome) {
-        let (task, directory) = running.task_and_dir;
         let ended = EndedTrial {
-            task,
-            directory,
+            task: running.task,
+            directory: running.directory,
             output: running.output,
             workspace: running.workspace,
             masks: running.masks.map(Box::new),
@@ -383,7 +380,7 @@ impl Listener {
     }
 
     fn limit_message(&self, running: &RunningTrial, exited: &Exited) -> Option<String> {
-        let task = &running.task_and_dir.0;
+        let task = &running.task;
         match exited.cause {
             ExitCause::MemoryLimit => Some(step_limits::memory_message(task)),
             ExitCause::ProcessLimit => Some(step_limits::processes_message(
@@ -414,7 +411,7 @@ impl Listener {
             ),
             (SpawnStage::Program, _) => format!("cannot start `{program}`: {error}"),
             (SpawnStage::Directory, _) => {
-                let directory = running.task_and_dir.1.display();
+                let directory = running.directory.display();
                 format!(
                     "cannot start `{program}`: cannot enter the working directory {directory}: \
                      {error}"
@@ -439,10 +436,8 @@ impl Listener {
                 started: false,
             });
         } else {
-            self.reports
-                .push(TrialReport::Finished(spawn_failure_outcome(
-                    fence, &text, errno,
-                )));
+            let outcome = spawn_failure_outcome(fence, &text, errno);
+            self.reports.push(TrialReport::Finished(outcome));
         }
     }
 
@@ -450,8 +445,9 @@ impl Listener {
         debug!(%fence, started, "returning a step to the queue");
         let was_running = self.shared.trials().remove(fence).is_some();
         self.shared.logs.finish(fence, 0, false);
-        self.reports
-            .extend(was_running.then_some(TrialReport::Returned { fence, started }));
+        if was_running {
+            self.reports.push(TrialReport::Returned { fence, started });
+        }
     }
 
     /// Returns every trial without an outcome, since no process of this supervisor runs any more.
@@ -601,14 +597,14 @@ fn collect_outputs(running: &RunningTrial, report: &dyn Fn(&[u8])) -> Verdict {
             }
         }
         Err(error) => {
-            let masked = running
-                .masks
-                .as_ref()
-                .map(|masks| masks.mask_str(&error.to_string()));
+            let mut message = error.to_string();
+            if let Some(masks) = &running.masks {
+                message = masks.mask_str(&message);
+            }
             Verdict {
                 status: TrialStatus::Failed(ExitReason::InvalidOutput),
                 outputs: Vec::new(),
-                message: masked.unwrap_or_else(|| error.to_string()),
+                message,
             }
         }
     }

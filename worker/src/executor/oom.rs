@@ -40,8 +40,10 @@ impl OomDetector {
     }
 
     fn new(cgroups: &Path, proc: &Path) -> OomDetector {
-        let cgroup = fs::read_to_string(proc.join("self/cgroup")).unwrap_or_default();
-        let cgroup = cgroup.lines().find_map(|line| line.strip_prefix("0::/"));
+        let memberships = fs::read_to_string(proc.join("self/cgroup")).unwrap_or_default();
+        let cgroup = memberships
+            .lines()
+            .find_map(|line| line.strip_prefix("0::/"));
         let events = cgroup.map(|cgroup| cgroups.join(cgroup).join("memory.events"));
         let file = events
             .filter(|file| file.exists())
@@ -73,7 +75,9 @@ impl OomDetector {
     pub fn claim_kill(&self) -> bool {
         let mut counts = lock(&self.counts);
         let has_unclaimed = read_counter(&self.file) > counts.older;
-        counts.older += u64::from(has_unclaimed);
+        if has_unclaimed {
+            counts.older += 1;
+        }
         counts.recent = counts.recent.max(counts.older);
         has_unclaimed
     }

@@ -35,12 +35,13 @@ impl Executor for Plugin {
             "time_limit_seconds": task.time_limit.map(|limit| limit.0.div_ceil(1_000_000)),
         });
         let worker_path = env::var("PATH").unwrap_or_default();
-        let launcher = ["/proc/self/exe", ARGUMENT].map(str::to_owned);
-        [
-            &launcher[..],
-            &[self.to_string(), worker_path, params.to_string()],
+        vec![
+            "/proc/self/exe".to_owned(),
+            ARGUMENT.to_owned(),
+            self.to_string(),
+            worker_path,
+            params.to_string(),
         ]
-        .concat()
     }
 }
 

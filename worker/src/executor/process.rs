@@ -59,7 +59,7 @@ use crate::{pool_locks, run_as};
 
 /// A running executor. When it is dropped, [`OnDisconnect`] decides about its processes.
 pub struct TrialRunner {
-    /// First, because dropping the supervisor waits for the listener.
+    /// Declared first, so that it is dropped first: dropping the supervisor waits for the listener.
     _backlog: BacklogGuard,
     pub(crate) supervisor: SupervisorClient,
     shared: Arc<Shared>,
@@ -139,10 +139,8 @@ impl TrialRunner {
             warn!("killed {killed} processes left by a previous worker");
         }
 
-        if let Some(cgroups) = config
-            .limits
-            .as_ref()
-            .and_then(|limits| limits.cgroups.as_ref())
+        if let Some(limits) = &config.limits
+            && let Some(cgroups) = &limits.cgroups
         {
             cgroups.parents().remove_abandoned();
         }
@@ -329,7 +327,7 @@ impl TrialRunner {
             .write()
             .and_then(|()| trials.records.sync(is_durable));
         if let Err(error) = journaled.and(recorded) {
-            // Lease rule L10: without a start record no start.
+            // Lease rule L10: a trial must not start unless its start is recorded.
             let reason = format!("cannot record step starts: {error}");
             for fence in requested {
                 if let Some(running) = trials.remove(fence) {
@@ -408,10 +406,8 @@ impl TrialRunner {
             started_at: None,
             files: None,
             disk_fault: None,
-            task_and_dir: (
-                start.task.clone(),
-                task_directory(&start.task, plan.project),
-            ),
+            task: start.task.clone(),
+            directory: task_directory(&start.task, plan.project),
             publishes,
             workspace,
             attempt: reservation.attempt,
@@ -605,7 +601,9 @@ impl TrialRunner {
         if managed.is_some_and(|managed| managed.links_project) {
             variables.push_entry(EDITABLE_ROOT, project.as_os_str().as_bytes());
         }
-        if let Some((attempts, attempt)) = self.attempts.as_ref().zip(attempt) {
+        if let Some(attempts) = &self.attempts
+            && let Some(attempt) = attempt
+        {
             attempts.record_environment(attempt, &plan.line.program, managed, project, variables);
         }
     }
@@ -613,12 +611,12 @@ impl TrialRunner {
     /// The path of the tracer's report; None if the trial does not run under the tracer.
     fn tracer_report(&self, trials: &Trials, start: &StartTrial) -> Option<PathBuf> {
         let task = &start.task;
-        // A debugger needs ptrace itself.
+        // A step on a terminal is not traced, because its debugger may need ptrace.
         if !task.is_traced() || !runs_directly(task) || self.terminal.is_some() {
             return None;
         }
         let output = trials.environments.output_path(start.name.run, start.fence);
-        // An earlier process of this lease may have left one.
+        // An earlier process of this lease may have left a report.
         outputs::remove_report(&output);
         Some(outputs::report_path(&output))
     }

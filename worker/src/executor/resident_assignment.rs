@@ -36,10 +36,18 @@ pub struct Residents {
     released: Vec<Arc<ResidentFiles>>,
 }
 
-type GroupKey = (RunNo, u64);
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct GroupKey {
+    run: RunNo,
+    /// See [`Residents::key_of`].
+    process_hash: u64,
+}
 
 /// A trial that can be prepared, and the files of its set.
-pub type Assignment = (StartTrial, Arc<ResidentFiles>);
+pub struct Assignment {
+    pub start: StartTrial,
+    pub files: Arc<ResidentFiles>,
+}
 
 struct Group {
     function: String,
@@ -87,7 +95,7 @@ impl Residents {
         function: &PythonFunction,
     ) -> Option<Assignment> {
         let has_directories = stages.uses_workspace(&start);
-        let key = self.key_of(&start, function, has_directories);
+        let key = self.key_of(&start, has_directories);
         let task = &start.task;
         let sets_max = self.cpu_millis.checked_div(task.resources.cpu_millis);
         let group = self.groups.entry(key).or_insert_with(|| Group {
@@ -122,24 +130,25 @@ impl Residents {
 
     /// Removes a trial that waits for a process; false if it does not.
     pub fn withdraw(&mut self, fence: Fence) -> bool {
-        self.groups.values_mut().any(|group| {
-            let index = group.waiting.iter().position(|start| start.fence == fence);
-            index
-                .and_then(|index| group.waiting.remove(index))
-                .is_some()
-        })
+        for group in self.groups.values_mut() {
+            if let Some(index) = group.waiting.iter().position(|start| start.fence == fence) {
+                group.waiting.remove(index);
+                return true;
+            }
+        }
+        false
     }
 
     pub fn process_set_of(&self, fence: Fence) -> Option<u64> {
         self.assigned.get(&fence).map(|(_, set)| *set)
     }
 
-    /// Releases the sets of a function once they have no trial. Returns those that are busy, but
+    /// Releases the sets of a function once they have no trial. Returns the sets that are busy, but
     /// may have idle processes.
     pub fn release(&mut self, run: RunNo, function: &str) -> Vec<u64> {
         let mut busy = Vec::new();
-        for (_, group) in self.groups.iter_mut().filter(|(key, _)| key.0 == run) {
-            if group.function == function {
+        for (key, group) in &mut self.groups {
+            if key.run == run && group.function == function {
                 group.is_released = true;
                 if group.has_one_set() && !group.is_idle() {
                     busy.extend(group.sets.iter().map(|set| set.files.process_set));
@@ -154,7 +163,8 @@ impl Residents {
     /// beside those of the other sets and of the `running` trials.
     pub fn make_room<'a>(
         &mut self,
-        (fence, task): (Fence, &'a Task),
+        fence: Fence,
+        task: &'a Task,
         running: impl Iterator<Item = (Fence, &'a Task)>,
     ) {
         if self.groups.values().all(|group| group.amounts.is_empty()) {
@@ -165,23 +175,26 @@ impl Residents {
             .filter(|(fence, _)| !self.assigned.contains_key(fence))
             .collect();
         for (name, _) in &task.placement.amounts {
-            let held = |group: &Group| amount_of(&group.amounts, name);
-            let of_trials = fresh
+            let held_by_trials = fresh
                 .iter()
-                .map(|(_, task)| amount_of(&task.placement.amounts, name));
-            let of_trials = of_trials.fold(0, u64::saturating_add);
-            loop {
-                let of_sets = self.groups.values();
-                let of_sets =
-                    of_sets.map(|group| held(group).saturating_mul(group.sets.len() as u64));
-                if of_sets.fold(of_trials, u64::saturating_add) <= amount_of(&self.totals, name) {
-                    break;
-                }
+                .map(|(_, task)| amount_of(&task.placement.amounts, name))
+                .fold(0, u64::saturating_add);
+            let total = amount_of(&self.totals, name);
+            while self.held_by_sets(name).saturating_add(held_by_trials) > total {
                 if !self.release_oldest_holder(name) {
                     break;
                 }
             }
         }
+    }
+
+    fn held_by_sets(&self, resource: &str) -> u64 {
+        self.groups
+            .values()
+            .map(|group| {
+                amount_of(&group.amounts, resource).saturating_mul(group.sets.len() as u64)
+            })
+            .fold(0, u64::saturating_add)
     }
 
     /// The resources that the idle processes hold.
@@ -256,7 +269,10 @@ impl Residents {
         set.last_used = self.clock;
         self.assigned
             .insert(start.fence, (key, set.files.process_set));
-        Some((start, set.files.clone()))
+        Some(Assignment {
+            start,
+            files: set.files.clone(),
+        })
     }
 
     /// Releases what is not needed after a trial of this group has ended.
@@ -287,33 +303,22 @@ impl Residents {
                 .rev()
                 .filter(|index| is_released(&group.sets[*index]))
                 .collect();
-            self.released.extend(
-                selected
-                    .into_iter()
-                    .map(|index| group.sets.remove(index).files),
-            );
+            for index in selected {
+                self.released.push(group.sets.remove(index).files);
+            }
         }
 
         self.groups.retain(|_, group| !group.sets.is_empty());
         self.step_variables
-            .retain(|(run, _), _| self.groups.keys().any(|key| key.0 == *run));
+            .retain(|(run, _), _| self.groups.keys().any(|key| key.run == *run));
     }
 
     /// Everything that a process takes from its first trial, and cannot change for the next.
-    fn key_of(&mut self, start: &StartTrial, function: &PythonFunction, is_copy: bool) -> GroupKey {
+    fn key_of(&mut self, start: &StartTrial, is_copy: bool) -> GroupKey {
         let task = &*start.task;
         let mut hasher = DefaultHasher::new();
         let environment = &task.environment;
-        let PythonFunction {
-            path,
-            interpreter,
-            import_as,
-            conversion,
-            ..
-        } = function;
-        (path, interpreter, import_as, conversion).hash(&mut hasher);
-        (&environment.python, &environment.working_dir, &task.secrets).hash(&mut hasher);
-        (task.resources, &task.placement.amounts, task.is_traced()).hash(&mut hasher);
+        task.hash_resident_process(&mut hasher);
         (start.code_snapshot, start.in_place_snapshot, is_copy).hash(&mut hasher);
         for (name, value) in process_arguments(task, &start.scope) {
             (name, value.raw_json()).hash(&mut hasher);
@@ -329,7 +334,10 @@ impl Residents {
             });
             first.hash(&mut hasher);
         }
-        (start.name.run, hasher.finish())
+        GroupKey {
+            run: start.name.run,
+            process_hash: hasher.finish(),
+        }
     }
 }
 

@@ -32,7 +32,7 @@ impl StepLimits {
                 info!("cannot use cgroups, so a watchdog enforces the limits of steps: {error}");
                 None
             });
-        let max_processes = Some(max_processes).filter(|limit| *limit > 0);
+        let max_processes = (max_processes > 0).then_some(max_processes);
         StepLimits {
             cgroups,
             max_processes,

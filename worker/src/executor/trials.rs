@@ -110,8 +110,9 @@ pub(super) struct RunningTrial {
     pub(super) files: Option<TrialFiles>,
     /// The error of a trial that is being killed because it fills the disk.
     pub(super) disk_fault: Option<String>,
-    /// The task, and the directory in which it runs.
-    pub(super) task_and_dir: (Arc<Task>, PathBuf),
+    pub(super) task: Arc<Task>,
+    /// The working directory of the task.
+    pub(super) directory: PathBuf,
     /// Whether the trial publishes files, or has a workspace.
     pub(super) publishes: bool,
     /// Removed with this value, however the trial ends.
@@ -202,11 +203,14 @@ fn follow_metrics(shared: &Weak<Shared>, logs: &LogStore) {
 impl Trials {
     /// The metrics of the trials that have started; None once the supervisor is gone.
     fn metric_files(&self) -> Option<Vec<Arc<MetricFile>>> {
+        if self.supervisor_lost {
+            return None;
+        }
         let started = self
             .running
             .values()
             .filter(|running| running.started_at.is_some());
-        (!self.supervisor_lost).then(|| started.map(|running| running.metrics.clone()).collect())
+        Some(started.map(|running| running.metrics.clone()).collect())
     }
 
     /// Removes a trial that no longer runs, and releases its environment.

@@ -102,7 +102,7 @@ impl Interpreter {
         // Run only Python interpreters, and never one from a submitter's project.
         let name = program.file_name()?.as_bytes();
         let is_python = name.starts_with(b"python") || name.starts_with(b"pypy");
-        if !is_python || location.is_copy && program.starts_with(location.project) {
+        if !is_python || (location.is_copy && program.starts_with(location.project)) {
             return None;
         }
 
@@ -115,7 +115,8 @@ impl Interpreter {
             Some(probe)
         })?;
 
-        // The project is recorded as code, and its directory changes with every output.
+        // Skip the project itself: it is recorded as code, and its directory changes with every
+        // output.
         let is_foreign = |dir: &PathBuf| dir.is_absolute() && dir != location.project;
         let added = self.search_path(PYTHON_PATH, location).filter(is_foreign);
         let dirs: Vec<PathBuf> = added
@@ -213,8 +214,7 @@ impl Interpreter {
             .args(["-c", ENTER_SCRIPT])
             .args([directory, program])
             .args(["-c", PROBE_SCRIPT]);
-        let answer = subprocess::run(&mut command, b"", PROBE_TIMEOUT);
-        let answer = answer
+        let answer = subprocess::run(&mut command, b"", PROBE_TIMEOUT)
             .inspect_err(|error| debug!("{} {error}", program.display()))
             .ok()?;
         let mut lines = str::from_utf8(&answer).ok()?.lines();
@@ -235,11 +235,11 @@ impl Interpreter {
     }
 
     fn variable<'a>(&'a self, name: &str, location: StepLocation<'a>) -> Option<&'a OsStr> {
-        let declared = self.variables.iter().find(|(other, _)| other == name);
-        let inherited = || location.inherited.iter().find(|(other, _)| other == name);
-        declared
-            .map(|(_, value)| OsStr::new(value))
-            .or_else(|| Some(inherited()?.1.as_os_str()))
+        if let Some((_, value)) = self.variables.iter().find(|(other, _)| other == name) {
+            return Some(OsStr::new(value));
+        }
+        let (_, value) = location.inherited.iter().find(|(other, _)| other == name)?;
+        Some(value)
     }
 
     fn search_path<'a>(

@@ -162,7 +162,7 @@ fn read_report(file: &Path) -> Option<HostEnvironment> {
         entries,
     } = serde_json::from_slice(&text).ok()?;
 
-    // The last of equal keys stays in a map.
+    // Reversed, so that the entry that an import finds first overwrites the others in the map.
     let packages = entries
         .iter()
         .rev()

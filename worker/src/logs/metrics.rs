@@ -127,10 +127,10 @@ impl MetricFile {
     /// Records the values that the attempt returns as metrics, and adds the summary to its outputs.
     pub fn summarize(&self, logs: &LogStore, returns: &[Return], outputs: &mut Vec<OutputValue>) {
         let mut follower = lock(&self.0);
-        for Return { name, .. } in returns
-            .iter()
-            .filter(|returned| returned.kind == ReturnKind::Metric)
-        {
+        for Return { name, kind, .. } in returns {
+            if *kind != ReturnKind::Metric {
+                continue;
+            }
             let key = OutputKind::Parameter.key(name);
             // The Python runtime records its own, with a name in lower case.
             let recorded = follower.summary.metrics.get(&name.to_lowercase());
@@ -175,18 +175,13 @@ impl MetricFile {
         }
 
         if !text.is_empty() {
-            let stream = LogStream::Stderr;
-            let at = Some(clock::wall());
-            let bytes = text.as_bytes();
-            logs.append(
-                follower.fence,
-                LogText {
-                    stream,
-                    at,
-                    omitted_bytes: 0,
-                    bytes,
-                },
-            );
+            let warning = LogText {
+                stream: LogStream::Stderr,
+                at: Some(clock::wall()),
+                omitted_bytes: 0,
+                bytes: text.as_bytes(),
+            };
+            logs.append(follower.fence, warning);
         }
     }
 }
@@ -277,13 +272,13 @@ impl Follower {
             record
                 .values
                 .retain(|(_, json)| json.len() <= LAST_VALUE_BYTES_MAX);
-            for value in &record.values {
+            for (name, json) in &record.values {
                 let single = MetricRecord {
-                    values: vec![value.clone()],
+                    values: vec![(name.clone(), json.clone())],
                     ..record
                 };
                 self.overflow
-                    .insert(value.0.to_string(), format!("{single}\n"));
+                    .insert(name.to_string(), format!("{single}\n"));
             }
         } else if !record.values.is_empty() {
             // Writing to a string cannot fail.
@@ -299,7 +294,8 @@ impl Follower {
     }
 
     fn ignore(&mut self, reason: Rejection) {
-        self.ignored.get_or_insert((0, reason)).0 += 1;
+        let (count, _first_reason) = self.ignored.get_or_insert((0, reason));
+        *count += 1;
     }
 
     fn store(&mut self, logs: &LogStore) {
@@ -311,8 +307,8 @@ impl Follower {
     }
 }
 
-/// What a summary keeps of a value. One that is too large for an outcome is only compared, so its
-/// hash is enough. That is no JSON, which marks the summary as partial.
+/// What a summary keeps of a value. A value that is too large for an outcome is only compared, so
+/// its hash is enough. The hash is not valid JSON, which marks the summary as partial.
 fn retained(json: &str) -> Cow<'_, str> {
     if json.len() <= LAST_VALUE_BYTES_MAX {
         return Cow::Borrowed(json);
@@ -321,11 +317,12 @@ fn retained(json: &str) -> Cow<'_, str> {
 }
 
 fn parse_words(line: &str) -> Option<Map<String, Json>> {
-    let field = |word: &str| {
+    let mut fields = Map::new();
+    for word in line.split_whitespace() {
         let (name, text) = word.split_once('=')?;
-        Some((name.to_owned(), parse_word(text)))
-    };
-    line.split_whitespace().map(field).collect()
+        fields.insert(name.to_owned(), parse_word(text));
+    }
+    Some(fields)
 }
 
 /// Programs such as `bc` and `awk` print numbers that are not JSON: `.5`, `nan`, `inf`.

@@ -320,6 +320,16 @@ impl LogStore {
     }
 }
 
+impl Segment {
+    fn is_full(&self) -> bool {
+        self.written + self.pending.len() as u64 >= SEGMENT_BYTES
+    }
+
+    fn is_in_use(&self) -> bool {
+        self.attempts > 0 || !self.pending.is_empty()
+    }
+}
+
 impl Attempt {
     fn new(fence: Fence) -> Self {
         let body = ChunkBuilder::new(fence);
@@ -365,11 +375,12 @@ impl Attempt {
 
 impl Inner {
     fn flush(&mut self) {
-        let waiting = self
+        let waiting: Vec<Fence> = self
             .attempts
             .iter()
-            .filter(|(_, attempt)| !attempt.body.is_empty());
-        let waiting: Vec<Fence> = waiting.map(|(fence, _)| *fence).collect();
+            .filter(|(_, attempt)| !attempt.body.is_empty())
+            .map(|(fence, _)| *fence)
+            .collect();
         for fence in waiting {
             self.seal(fence);
         }
@@ -379,10 +390,10 @@ impl Inner {
     fn resume(&mut self, fences: &BTreeSet<Fence>, first: u32) -> io::Result<()> {
         self.attempts
             .extend(fences.iter().map(|fence| (*fence, Attempt::new(*fence))));
-        for number in segments_in(&self.directory)?
-            .into_iter()
-            .filter(|number| *number >= first)
-        {
+        for number in segments_in(&self.directory)? {
+            if number < first {
+                continue;
+            }
             let mut end = 0;
             let visited = visit_chunks(&self.directory, number, &mut |range, fence, payload| {
                 end = range.end;
@@ -407,8 +418,8 @@ impl Inner {
             let attempts = self
                 .attempts
                 .values()
-                .filter(|attempt| attempt.segment == Some(number));
-            let attempts = attempts.count();
+                .filter(|attempt| attempt.segment == Some(number))
+                .count();
             if let Some(segment) = self.open.get_mut(&number) {
                 // The attempts of another tenant have been resumed there.
                 segment.attempts = attempts;
@@ -479,18 +490,19 @@ impl Inner {
         if let Some(attempt) = self.attempts.get_mut(&fence) {
             attempt.dropped += attempt.body.payload.output;
             attempt.body = ChunkBuilder::new(fence);
-            self.loss_reason = self.loss_reason.take().or_else(|| self.fault.clone());
+            if self.loss_reason.is_none() {
+                self.loss_reason.clone_from(&self.fault);
+            }
         }
     }
 
     fn write_all(&mut self) {
         let mut failed = None;
         self.unwritten = 0;
-        for segment in self
-            .open
-            .values_mut()
-            .filter(|segment| !segment.pending.is_empty())
-        {
+        for segment in self.open.values_mut() {
+            if segment.pending.is_empty() {
+                continue;
+            }
             match segment.file.write_all_at(&segment.pending, segment.written) {
                 Ok(()) => {
                     segment.written += segment.pending.len() as u64;
@@ -508,9 +520,8 @@ impl Inner {
             None => self.fault = None,
         }
         let current = self.current;
-        self.open.retain(|number, segment| {
-            *number == current || segment.attempts > 0 || !segment.pending.is_empty()
-        });
+        self.open
+            .retain(|number, segment| *number == current || segment.is_in_use());
     }
 
     fn record_error(&mut self, error: &io::Error) {
@@ -637,9 +648,7 @@ fn open_for_attempt(
     current: &mut u32,
     open: &mut HashMap<u32, Segment>,
 ) -> io::Result<u32> {
-    let is_full =
-        |segment: &Segment| segment.written + segment.pending.len() as u64 >= SEGMENT_BYTES;
-    if open.get(current).is_some_and(is_full) {
+    if open.get(current).is_some_and(Segment::is_full) {
         *current += 1;
     }
 
@@ -671,13 +680,14 @@ impl LogStore {
         if attempts.is_empty() {
             return Ok(());
         }
-        // Chunks that wait in memory come after those that are read here.
+        // Redaction reads the files, so it would miss chunks that still wait in memory.
         self.flush_sealed();
         let directory = self.directory();
         let numbers = segments_in(&directory).map_err(LogSegmentError::Read)?;
-        numbers
-            .into_iter()
-            .try_for_each(|number| redact(&directory, number, attempts, since))
+        for number in numbers {
+            redact(&directory, number, attempts, since)?;
+        }
+        Ok(())
     }
 
     /// Removes segments that were last written before this time.
@@ -686,8 +696,7 @@ impl LogStore {
         for number in segments_in(&inner.directory)? {
             let path = segment_path(&inner.directory, number);
             let is_old = fs::metadata(&path)?.modified()? < time;
-            let is_in_use = |segment: &Segment| segment.attempts > 0 || !segment.pending.is_empty();
-            if is_old && !inner.open.get(&number).is_some_and(is_in_use) {
+            if is_old && !inner.open.get(&number).is_some_and(Segment::is_in_use) {
                 inner.open.remove(&number);
                 // New output never goes into a segment that a coordinator knows as longer.
                 inner.current = inner.current.max(number + 1);

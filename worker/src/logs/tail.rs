@@ -51,8 +51,8 @@ impl Tail {
             .split('\n')
             .map(|line| strip_str(line).to_string())
             .collect();
-        let text = lines.join("\n");
-        let text = text.trim_end_matches(['\n', '\r']);
+        let stripped = lines.join("\n");
+        let text = stripped.trim_end_matches(['\n', '\r']);
         let mut start = text.len();
         for (count, line) in text.split('\n').rev().enumerate() {
             let from = start.saturating_sub(line.len() + usize::from(count > 0));

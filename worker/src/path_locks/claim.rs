@@ -90,11 +90,12 @@ impl ClaimTable<'_> {
 
     /// The steps that have to end before the step of a claim can start.
     fn awaited_steps(&self, claim: &Claim) -> Vec<String> {
-        let holders = self.blockers(claim).map(|blocker| blocker.step);
-        holders
-            .take_while(|_| !claim.is_granted)
-            .chain(self.holder_of_mutex(claim))
-            .collect()
+        let mut steps = Vec::new();
+        if !claim.is_granted {
+            steps.extend(self.blockers(claim).map(|blocker| blocker.step));
+        }
+        steps.extend(self.holder_of_mutex(claim));
+        steps
     }
 
     /// A step takes all of its paths at once, so only a step that waits for a nested run can hold
@@ -104,25 +105,22 @@ impl ClaimTable<'_> {
             return None;
         }
         let mut seen = BTreeSet::new();
-        self.awaited_steps(claim).into_iter().find(|holder| {
+        for holder in self.awaited_steps(claim) {
             let mut stack = vec![holder.clone()];
             while let Some(step) = stack.pop() {
                 if claim.lineage.steps.contains(&step) {
-                    return true;
+                    return Some(holder);
                 }
                 if seen.insert(step.clone()) {
-                    let belongs_to_step =
-                        |other: &&Claim| other.step == step || other.lineage.steps.contains(&step);
-                    stack.extend(
-                        self.claims
-                            .iter()
-                            .filter(belongs_to_step)
-                            .flat_map(|member| self.awaited_steps(member)),
-                    );
+                    for other in self.claims {
+                        if other.step == step || other.lineage.steps.contains(&step) {
+                            stack.extend(self.awaited_steps(other));
+                        }
+                    }
                 }
             }
-            false
-        })
+        }
+        None
     }
 }
 

@@ -75,8 +75,10 @@ impl PathSet {
         let matches_inside = is_deep_enough
             && (start.starts_with(&inner_start) || inner_start.starts_with(start))
             && (end.ends_with(inner_end) || inner_end.ends_with(end));
-        let matches_name = || PathPattern::new(glob).is_ok_and(|pattern| pattern.matches(between));
-        matches_inside || inner.glob.is_none() && matches_name()
+        if matches_inside {
+            return true;
+        }
+        inner.glob.is_none() && PathPattern::new(glob).is_ok_and(|pattern| pattern.matches(between))
     }
 }
 

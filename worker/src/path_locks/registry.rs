@@ -110,15 +110,12 @@ fn read(path: &Path) -> io::Result<Option<Claim>> {
     let entry = serde_json::from_slice::<Entry>(&text);
     match file.try_lock_shared() {
         Err(TryLockError::WouldBlock) => {
-            let claim = entry?.claim;
-            Ok(Some(if text.ends_with(b"\n") {
-                Claim {
-                    mutex: None,
-                    ..claim
-                }
-            } else {
-                claim
-            }))
+            let mut claim = entry?.claim;
+            // `mark_started` appends the newline once the step has its mutex.
+            if text.ends_with(b"\n") {
+                claim.mutex = None;
+            }
+            Ok(Some(claim))
         }
         Err(TryLockError::Error(error)) => Err(error),
         Ok(()) => {

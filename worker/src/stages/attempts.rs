@@ -119,6 +119,20 @@ pub struct AttemptTable {
 pub struct Attempts(pub(super) Arc<Workspaces>);
 
 impl Attempt {
+    fn new(start: &StartTrial, scratch: PathBuf) -> Attempt {
+        Attempt {
+            start: start.clone(),
+            scratch,
+            environment: OnceLock::new(),
+            inputs: Mutex::default(),
+            substituted: OnceLock::new(),
+            requests: Mutex::default(),
+            cache_miss: Mutex::default(),
+            staging_failure: OnceLock::new(),
+            resident: OnceLock::new(),
+        }
+    }
+
     /// `RUN/STEP`, for messages.
     pub fn step_reference(&self) -> String {
         format_step_reference(&self.start.name.run_id, &self.start.name.path)
@@ -135,8 +149,10 @@ impl Attempt {
         let Some(substituted) = self.substituted.get() else {
             return scope;
         };
-        let add = |view: ValueView, (name, value): (_, &Value)| view.with(name, 0, value.clone());
-        let overlay = substituted.iter().fold(ValueView::default(), add);
+        let mut overlay = ValueView::default();
+        for (name, value) in substituted {
+            overlay = overlay.with(name, 0, value.clone());
+        }
         Scope {
             overlay,
             base: Some(Arc::new(scope)),
@@ -161,13 +177,12 @@ impl Attempt {
 
 impl AttemptTable {
     pub fn new(root: PathBuf) -> Self {
-        let (by_fence, free, socket, returned_paths) = Default::default();
         AttemptTable {
             root,
-            by_fence,
-            free,
-            socket,
-            returned_paths,
+            by_fence: Mutex::default(),
+            free: Mutex::default(),
+            socket: OnceLock::new(),
+            returned_paths: ReturnedPaths::default(),
         }
     }
 
@@ -189,25 +204,9 @@ impl AttemptTable {
     }
 
     pub(super) fn register(&self, start: &StartTrial) -> Arc<Attempt> {
-        let new = || {
-            let (inputs, substituted, requests, cache_miss, staging_failure) = Default::default();
-            let start = start.clone();
-            let environment = OnceLock::new();
-            Arc::new(Attempt {
-                scratch: self.scratch_dir(start.fence),
-                start,
-                environment,
-                inputs,
-                substituted,
-                requests,
-                cache_miss,
-                staging_failure,
-                resident: OnceLock::new(),
-            })
-        };
         lock(&self.by_fence)
             .entry(start.fence)
-            .or_insert_with(new)
+            .or_insert_with(|| Arc::new(Attempt::new(start, self.scratch_dir(start.fence))))
             .clone()
     }
 
@@ -243,7 +242,9 @@ impl AttemptTable {
             return Ok(());
         }
         let free = lock(&self.free).pop();
-        if free.is_some_and(|free| fs::rename(free, scratch).is_ok()) {
+        if let Some(free) = free
+            && fs::rename(free, scratch).is_ok()
+        {
             // Other steps could write there while it was free.
             if is_pristine(scratch)? {
                 return Ok(());
@@ -256,9 +257,10 @@ impl AttemptTable {
             .recursive(true)
             .mode(SCRATCH_MODE)
             .create(scratch)?;
-        run_as::current().map_or(Ok(()), |user| {
-            lchown(scratch, Some(user.uid), Some(user.gid))
-        })
+        if let Some(user) = run_as::current() {
+            lchown(scratch, Some(user.uid), Some(user.gid))?;
+        }
+        Ok(())
     }
 }
 
@@ -313,11 +315,8 @@ impl Attempts {
 
         let reader = workspaces.value_reader(start);
         // The step has what it needs already, so a value that is lost by now does not matter.
-        for list in values
-            .values()
-            .flat_map(|value| reader.data_lists(value))
-            .flatten()
-        {
+        let lists = values.values().flat_map(|value| reader.data_lists(value));
+        for list in lists.flatten() {
             let guards = list
                 .references
                 .iter()
@@ -353,11 +352,13 @@ impl Attempts {
     /// The socket, which is opened for the first attempt.
     fn socket(&self) -> Option<&DataSocket> {
         let table = &self.0.attempts;
-        let open = || DataSocket::open(&table.root, Arc::downgrade(&self.0));
-        let warn = |error: &io::Error| warn!("steps cannot fetch data on demand: {error}");
         table
             .socket
-            .get_or_init(|| open().inspect_err(warn).ok())
+            .get_or_init(|| {
+                DataSocket::open(&table.root, Arc::downgrade(&self.0))
+                    .inspect_err(|error| warn!("steps cannot fetch data on demand: {error}"))
+                    .ok()
+            })
             .as_ref()
     }
 }
@@ -427,16 +428,7 @@ impl Workspaces {
         let Function::Process(TaskCommand::Script { text, .. }) = &start.task.function else {
             return Ok(());
         };
-        let is_name = |c: char| c.is_alphanumeric() || c == '_';
-        let mut after_dollars = text
-            .split('$')
-            .skip(1)
-            .map(|rest| rest.trim_start_matches(['{', '#']));
-        let is_expanded = after_dollars.any(|rest| {
-            rest.strip_prefix(name)
-                .is_some_and(|suffix| !suffix.starts_with(is_name))
-        });
-        if !is_expanded
+        if !expands_variable(text, name)
             || self
                 .short_with_paths(&self.value_reader(start), value)?
                 .is_some()
@@ -535,7 +527,7 @@ impl Workspaces {
         }
         let reader = self.value_reader(&attempt.start);
         for value in values.values_mut() {
-            // Any other value has no variable.
+            // A longer value has no variable, so it needs no record.
             if let Ok(Some(short)) = self.short_with_paths(&reader, value) {
                 let text = short.raw_json();
                 *value = large_value::reference(Digest::of(text.as_bytes()), text.len());
@@ -543,6 +535,19 @@ impl Workspaces {
         }
         attempt.substituted.get_or_init(|| values);
     }
+}
+
+/// Whether a script has `$name`, `${name…` or `${#name…`.
+fn expands_variable(text: &str, name: &str) -> bool {
+    let is_name = |c: char| c.is_alphanumeric() || c == '_';
+    let mut after_dollars = text
+        .split('$')
+        .skip(1)
+        .map(|rest| rest.trim_start_matches(['{', '#']));
+    after_dollars.any(|rest| {
+        rest.strip_prefix(name)
+            .is_some_and(|suffix| !suffix.starts_with(is_name))
+    })
 }
 
 /// Whether a trial may have inputs to unpack before it starts. Nothing can be mounted in a running
@@ -558,13 +563,16 @@ pub(super) fn may_need_inputs(start: &StartTrial) -> bool {
     has_data
 }
 
-/// Stored objects count only for a plugin's step; any other asks for them.
+/// Whether a value may refer to data to unpack. Stored objects count only for a plugin's step,
+/// because other steps fetch them over the socket.
 fn may_hold_data(start: &StartTrial, value: &Value) -> bool {
     let has_plugin = start.task.environment.executor.is_some();
-    value.raw_json().starts_with(['{', '['])
-        && (data::references_in(value).any(|reference| reference.name().is_some() || has_plugin)
-            || gets_paths(&start.task) && has_views(value)
-            || large_value::has_references(value))
+    if !value.raw_json().starts_with(['{', '[']) {
+        return false;
+    }
+    data::references_in(value).any(|reference| reference.name().is_some() || has_plugin)
+        || (gets_paths(&start.task) && has_views(value))
+        || large_value::has_references(value)
 }
 
 /// The parameters of a trial that may refer to files and directories.

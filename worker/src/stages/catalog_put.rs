@@ -62,8 +62,8 @@ impl<'a> PutSource<'a> {
         }
     }
 
-    /// Whether a file is an unchanged one of the project. These may be older than what other steps
-    /// write, so only a pattern that names one stores it.
+    /// Whether a file is an unchanged copy from the project. It may be older than what other steps
+    /// write, so it is stored only if a pattern names it literally.
     fn is_project_file(&self, location: &Path) -> bool {
         self.project.is_some_and(|(root, snapshot)| {
             location
@@ -89,7 +89,10 @@ impl<'a> OutputWriter<'a> {
     }
 
     pub fn blobs(&mut self) -> Result<&mut BlobWriter<'a>, Error> {
-        let writer = self.writer.take().map_or_else(|| self.store.writer(), Ok)?;
+        let writer = match self.writer.take() {
+            Some(writer) => writer,
+            None => self.store.writer()?,
+        };
         Ok(self.writer.insert(writer))
     }
 
@@ -102,10 +105,10 @@ impl<'a> OutputWriter<'a> {
         if let Some(writer) = self.writer {
             // The upload is what makes the blobs of a cache durable.
             if self.store.is_cache() {
-                writer.commit()
+                writer.commit()?;
             } else {
-                writer.commit_durably()
-            }?;
+                writer.commit_durably()?;
+            }
         }
         Ok(blobs)
     }
@@ -145,7 +148,9 @@ impl<'a> OutputWriter<'a> {
 
                 let source = PutSource { directory, ..*step };
                 let output = self.put_matches(&pattern, matches, &source, catalog.is_hash_only)?;
-                outputs.extend(output.map(|output| (output.key.clone(), output)));
+                if let Some(output) = output {
+                    outputs.insert(output.key.clone(), output);
+                }
             }
 
             if !has_match && step.has_succeeded && !catalog.is_optional {
@@ -163,34 +168,21 @@ impl<'a> OutputWriter<'a> {
         is_hash_only: bool,
     ) -> Result<Option<OutputValue>, Error> {
         let head: Vec<Match> = matches.by_ref().take(2).collect::<Result<_, _>>()?;
-        if let [
-            Match {
-                path,
-                found: Found::File,
-            },
-        ] = &head[..]
+        if let [Match { path, found }] = &head[..]
+            && *found == Found::File
             && let Some(name) = mask_path(step.masks, path)
                 .to_str()
                 .filter(|name| is_artifact_path(name))
         {
-            let FileContent {
-                hash: blob,
-                size,
-                is_executable,
-                ..
-            } = self.put_file(&step.directory.join(path), step, is_hash_only)?;
-            let path = name.into();
-            let is_stored = !is_hash_only;
-            return Ok(Some(
-                ArtifactFile {
-                    path,
-                    blob,
-                    size,
-                    is_executable,
-                    is_stored,
-                }
-                .to_output(),
-            ));
+            let content = self.put_file(&step.directory.join(path), step, is_hash_only)?;
+            let artifact = ArtifactFile {
+                path: name.into(),
+                blob: content.hash,
+                size: content.size,
+                is_executable: content.is_executable,
+                is_stored: !is_hash_only,
+            };
+            return Ok(Some(artifact.to_output()));
         }
 
         let base = Path::new(pattern.base());
@@ -224,27 +216,23 @@ impl<'a> OutputWriter<'a> {
         is_hash_only: bool,
     ) -> Result<FileContent, Error> {
         let to_error = |error| Error::storage("read", location, &error);
+        if is_hash_only {
+            return hash_only(location).map_err(to_error);
+        }
+
         let file = untrusted_files::open(location).map_err(to_error)?;
         let metadata = file.metadata().map_err(to_error)?;
         let is_executable = metadata.mode() & 0o100 != 0;
-        let ((hash, size), location) = if is_hash_only {
-            (
-                (hash(file).map_err(to_error)?, metadata.len()),
-                FileLocation::Unstored,
-            )
-        } else {
-            let mut sink = StepSink {
-                writer: self.blobs()?,
-                disposable: step.disposable,
-            };
-            (sink.put_file(file, location)?, FileLocation::Blob)
+        let mut sink = StepSink {
+            writer: self.blobs()?,
+            disposable: step.disposable,
         };
-
+        let (hash, size) = sink.put_file(file, location)?;
         Ok(FileContent {
             hash,
             size,
             is_executable,
-            location,
+            location: FileLocation::Blob,
         })
     }
 
@@ -277,14 +265,13 @@ impl<'a> OutputWriter<'a> {
             writer.reuse(&content);
         }
 
-        for TracedFile {
-            path,
-            hash,
-            size,
-            is_executable,
-        } in files
-        {
-            writer.add_hashed(path.to_path_buf(), *hash, *size, *is_executable)?;
+        for file in files {
+            writer.add_hashed(
+                file.path.to_owned(),
+                file.hash,
+                file.size,
+                file.is_executable,
+            )?;
         }
         writer.finish(&mut |path| untrusted_files::open(&project.join(path)))
     }
@@ -436,20 +423,22 @@ pub fn mask_notebook(ended: &EndedTrial) -> Result<(), Error> {
         return Ok(());
     };
 
-    let mask = || {
-        if file.metadata()?.len() > NOTEBOOK_BYTES_MAX {
-            let message = format!("the file is larger than {NOTEBOOK_BYTES_MAX} bytes");
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
-        }
-        if masks.occur_in((&file).take(NOTEBOOK_BYTES_MAX))? {
-            mask_in_place(
-                Masks::clone(masks),
-                &untrusted_files::open_for_update(&path)?,
-            )?;
-        }
-        Ok(())
-    };
-    mask().map_err(|error| Error::storage("mask the secrets in", &path, &error))
+    mask_file(masks, &file, &path)
+        .map_err(|error| Error::storage("mask the secrets in", &path, &error))
+}
+
+fn mask_file(masks: &Masks, file: &File, path: &Path) -> io::Result<()> {
+    if file.metadata()?.len() > NOTEBOOK_BYTES_MAX {
+        let message = format!("the file is larger than {NOTEBOOK_BYTES_MAX} bytes");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    if masks.occur_in(file.take(NOTEBOOK_BYTES_MAX))? {
+        mask_in_place(
+            Masks::clone(masks),
+            &untrusted_files::open_for_update(path)?,
+        )?;
+    }
+    Ok(())
 }
 
 /// Needs little memory. A mask is shorter than any secret, so no write overtakes the reads.
@@ -473,8 +462,10 @@ fn mask_in_place(mut masks: Masks, file: &File) -> io::Result<()> {
 }
 
 fn no_match_error(pattern: &str, directory: &Path) -> Error {
-    let names = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut names: Vec<String> = names
+    let mut names: Vec<String> = fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
         .collect();
     names.sort();

@@ -157,9 +157,9 @@ impl Workspaces {
         }
 
         let blobs = writer.commit()?;
-        self.remote
-            .iter()
-            .try_for_each(|remote| remote.send(self.store()?, &blobs))?;
+        if let Some(remote) = &self.remote {
+            remote.send(self.store()?, &blobs)?;
+        }
         self.set_pointer(key, (&checkpoint.run, fence), Some(list))?;
         self.write_state(
             fence,

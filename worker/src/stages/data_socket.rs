@@ -130,7 +130,8 @@ impl Key {
         let file = AtomicFile::create_private(path)?;
         getrandom::fill(&mut key).map_err(|error| io::Error::other(error.to_string()))?;
         file.as_file().write_all(&key)?;
-        file.commit(Durability::None).map(|_| Key(key))
+        file.commit(Durability::None)?;
+        Ok(Key(key))
     }
 
     fn token(self, fence: Fence) -> String {
@@ -141,7 +142,8 @@ impl Key {
     }
 
     fn authenticate(self, token: &str) -> Option<Fence> {
-        let fence = Fence(token.split_once('-')?.0.parse().ok()?);
+        let (number, _) = token.split_once('-')?;
+        let fence = Fence(number.parse().ok()?);
         // Comparing hashes reveals nothing about the token through timing.
         (Digest::of(token.as_bytes()) == Digest::of(self.token(fence).as_bytes())).then_some(fence)
     }
@@ -213,6 +215,15 @@ fn serve(
     }
 }
 
+/// Whether a pattern of `catalog.get` has already fetched what a step requests.
+fn covers(declared: &str, requested: &str) -> bool {
+    if declared == requested {
+        return true;
+    }
+    is_literal(requested)
+        && PathPattern::new(declared).is_ok_and(|pattern| pattern.matches(requested))
+}
+
 fn path_of(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
@@ -248,7 +259,8 @@ impl Session<'_> {
             self.send_references(&list.map_err(Failure::Data)?.references)?;
         }
 
-        // A process loads these before the other arguments of its first step.
+        // A resident process loads its own arguments before the others, so the inputs so far are
+        // the ones that it must keep.
         if let Some(resident) = attempt.resident()
             && process_arguments(&attempt.start.task, &attempt.start.scope).contains_key(name)
         {
@@ -263,10 +275,11 @@ impl Session<'_> {
             attempt,
             stream,
         } = self;
-        let objects = references
+        let objects: Vec<Digest> = references
             .iter()
-            .filter(|reference| reference.name().is_none());
-        let objects: Vec<Digest> = objects.map(DataRef::hash).collect();
+            .filter(|reference| reference.name().is_none())
+            .map(DataRef::hash)
+            .collect();
         self.retry(|| workspaces.prefetch(&objects))?;
         for reference in references {
             let path = self.retry(|| workspaces.provide_input(attempt, reference))?;
@@ -288,12 +301,8 @@ impl Session<'_> {
             attempt,
             stream,
         } = self;
-        let covers = |declared: &String| {
-            declared == text
-                || is_literal(text)
-                    && PathPattern::new(declared).is_ok_and(|pattern| pattern.matches(text))
-        };
-        if attempt.start.task.catalog.get.iter().any(covers) {
+        let declared = &attempt.start.task.catalog.get;
+        if declared.iter().any(|pattern| covers(pattern, text)) {
             return Ok(());
         }
         let Ok(pattern) = PathPattern::new(text) else {
@@ -374,19 +383,14 @@ impl Session<'_> {
 
     fn retry<T>(&self, mut fetch: impl FnMut() -> Result<T, Error>) -> Result<T, Failure> {
         let deadline = Instant::now() + RETRY_PERIOD;
-        let is_running = || {
-            self.workspaces
-                .attempts
-                .get(self.attempt.start.fence)
-                .is_some()
-        };
+        let fence = self.attempt.start.fence;
 
         // Unlike an outage, a refusal is unlikely to end while the step waits.
         let is_outage = |error: &Error| is_transient(error) && error.code != Code::Forbidden;
         loop {
             match fetch() {
                 Err(error) if is_outage(&error) && Instant::now() < deadline => {
-                    if !is_running() {
+                    if self.workspaces.attempts.get(fence).is_none() {
                         return Err(Failure::Data(Error::new(
                             Code::NotFound,
                             "the step has ended",

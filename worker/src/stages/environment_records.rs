@@ -46,15 +46,22 @@ pub(super) struct Recording {
     is_copy: bool,
     report: PathBuf,
     /// The inner None: the environment is unknown, or could not be stored.
-    result: OnceLock<Option<(Digest, Watched)>>,
+    result: OnceLock<Option<StoredEnvironment>>,
+}
+
+struct StoredEnvironment {
+    blob: Digest,
+    watched: Watched,
 }
 
 impl Recording {
     fn can_be_shared(&self) -> bool {
-        let is_current = |(_, watched): &(Digest, Watched)| watched.is_unchanged();
-        self.result
-            .get()
-            .is_none_or(|result| result.as_ref().is_some_and(is_current))
+        match self.result.get() {
+            // The recording is still in progress.
+            None => true,
+            Some(Some(stored)) => stored.watched.is_unchanged(),
+            Some(None) => false,
+        }
     }
 }
 
@@ -68,8 +75,8 @@ impl Attempt {
             return false;
         };
 
-        if let Some((blob, _)) = result {
-            let output = HostEnvironment::output(*blob);
+        if let Some(stored) = result {
+            let output = HostEnvironment::output(stored.blob);
             if let Err(index) = outputs.binary_search_by(|other| other.key.cmp(&output.key)) {
                 outputs.insert(index, output);
             }
@@ -105,7 +112,7 @@ impl Attempts {
             })
         };
 
-        // These can be described only after the step has ended.
+        // A reported or unbuilt environment can be described only after the step has ended.
         let is_reported = matches!(source, EnvironmentSource::Reported { .. });
         if is_reported || managed.is_some_and(|managed| !managed.is_built) {
             let recording = attempt.environment.get_or_init(|| new(&source));
@@ -127,7 +134,8 @@ impl Attempts {
         if recordings.len() >= RECORDINGS_MAX {
             recordings.clear();
         }
-        let recording = attempt.environment.get_or_init(|| new(&key.1)).clone();
+        let (_, source) = &key;
+        let recording = attempt.environment.get_or_init(|| new(source)).clone();
         recordings.insert(key, recording.clone());
 
         let has_room = |holders: &[_]| holders.len() < RECORDING_THREADS_MAX;
@@ -159,11 +167,7 @@ impl Workspaces {
 
     fn complete(&self, recording: &Recording) {
         recording.result.get_or_init(|| {
-            let inherited = self
-                .environment
-                .get()
-                .map(Vec::as_slice)
-                .unwrap_or_default();
+            let inherited = self.worker_variables();
             let fallback = self.directory.parent().unwrap_or(&self.directory);
             let location = StepLocation {
                 project: &recording.project,
@@ -175,13 +179,13 @@ impl Workspaces {
             };
             let mut watched = Watched::default();
             let environment = recording.source.describe(location, &mut watched)?;
-            let warn = |error: &Error| warn!("cannot record the environment of a step: {error}");
-            Some((
-                self.store_environment(&environment)
-                    .inspect_err(warn)
-                    .ok()?,
-                watched,
-            ))
+            match self.store_environment(&environment) {
+                Ok(blob) => Some(StoredEnvironment { blob, watched }),
+                Err(error) => {
+                    warn!("cannot record the environment of a step: {error}");
+                    None
+                }
+            }
         });
     }
 

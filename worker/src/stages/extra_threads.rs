@@ -64,13 +64,17 @@ impl OverflowThreads {
         let results = self.results.clone();
         let work = move || {
             while let Ok(job) = jobs.recv_timeout(IDLE_TIMEOUT) {
-                if run_job(&workspaces, job).is_some_and(|result| results.send(result).is_ok()) {
+                if let Some(result) = run_job(&workspaces, job)
+                    && results.send(result).is_ok()
+                {
                     wake();
                 }
             }
         };
 
         // If no thread can start now, the next check tries again.
-        self.threads.extend(spawn_stage_thread("stages", work));
+        if let Ok(thread) = spawn_stage_thread("stages", work) {
+            self.threads.push(thread);
+        }
     }
 }

@@ -71,12 +71,12 @@ impl Fetches {
         Ok(())
     }
 
-    /// Takes the blobs that nobody is fetching out of `wanted`. Waits until there is one.
+    /// Takes the blobs that no thread is fetching out of `wanted`. Waits until there is one.
     fn claim(&self, wanted: &mut HashSet<Digest>) -> Claim<'_> {
-        let active = self
+        let mut active = self
             .ended
-            .wait_while(lock(&self.active), |active| wanted.is_subset(active));
-        let mut active = active.unwrap_or_else(PoisonError::into_inner);
+            .wait_while(lock(&self.active), |active| wanted.is_subset(active))
+            .unwrap_or_else(PoisonError::into_inner);
         Claim {
             fetches: self,
             blobs: wanted.extract_if(|blob| active.insert(*blob)).collect(),
@@ -134,7 +134,8 @@ impl Workspaces {
         self.usable_disk(store.root())?.check(cached)
     }
 
-    /// Below its minimum of free space, the worker would return the trial and become unhealthy.
+    /// Measures a disk, without the minimum of free space. Below that minimum, the worker would
+    /// return the trial and become unhealthy.
     fn usable_disk(&self, dir: &Path) -> Result<Disk, Error> {
         let mut disk = Disk::measure(dir)?;
         let reserved = self

@@ -11,12 +11,11 @@ use super::catalog_put::OutputWriter;
 /// Adds large values to `writer`. If the remaining values are
 /// together too large for an outcome, the largest of them are moved too.
 pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Result<(), Error> {
-    let size = |output: &&mut OutputValue| output.value.raw_json().len();
-    let mut total: usize = outputs.iter_mut().map(|output| size(&output)).sum();
+    let mut total: usize = outputs.iter().map(size).sum();
     let mut by_size: Vec<&mut OutputValue> = outputs.iter_mut().collect();
     by_size.sort_by_key(|output| std::cmp::Reverse(size(output)));
     for output in by_size {
-        let bytes = size(&output);
+        let bytes = size(output);
         if bytes <= LARGE_VALUE_BYTES && total <= OUTCOME_BYTES_MAX / 2 {
             break;
         }
@@ -38,6 +37,10 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
         output.value = reference;
     }
     Ok(())
+}
+
+fn size(output: &OutputValue) -> usize {
+    output.value.raw_json().len()
 }
 
 pub fn too_large(name: &str) -> Error {

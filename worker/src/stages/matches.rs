@@ -98,7 +98,7 @@ impl<'a> Matches<'a> {
         }
         let mut walk = Walk::new(&start);
 
-        // A directory that is named may be a repository, but that of the project is never meant.
+        // A named directory keeps its `.git`, but the project's own repository is never stored.
         let is_named = pattern.is_whole_directory() && start != root;
         walk.excluded = if is_named { &[".dagmar"] } else { &EXCLUDED };
         walk.max_depth = pattern.max_depth();
@@ -132,14 +132,6 @@ impl<'a> Matches<'a> {
                 continue;
             }
 
-            let is_inner_file = || {
-                let target = self.root.join(&path).canonicalize();
-                target.is_ok_and(|target| {
-                    target.starts_with(&self.root)
-                        && fs::metadata(target).is_ok_and(|metadata| metadata.is_file())
-                })
-            };
-
             let found = match found {
                 Found::Unsupported(Unsupported::Escaping) if self.is_strict => {
                     return Err(escapes_directory(&path));
@@ -150,7 +142,10 @@ impl<'a> Matches<'a> {
                     return Err(reason.error(&path));
                 }
                 Found::Unsupported(_) => continue,
-                Found::Link(_) if !self.pattern.is_whole_directory() && is_inner_file() => {
+                Found::Link(_)
+                    if !self.pattern.is_whole_directory()
+                        && leads_to_inner_file(&self.root, &path) =>
+                {
                     Found::File
                 }
                 Found::Link(_) | Found::EmptyDir if !self.pattern.is_whole_directory() => continue,
@@ -168,4 +163,12 @@ impl Iterator for Matches<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         run_as::impersonate(|| self.advance()).transpose()
     }
+}
+
+/// Whether a link resolves to a regular file below `root`.
+fn leads_to_inner_file(root: &Path, link: &Path) -> bool {
+    let Ok(target) = root.join(link).canonicalize() else {
+        return false;
+    };
+    target.starts_with(root) && fs::metadata(target).is_ok_and(|metadata| metadata.is_file())
 }

@@ -104,7 +104,7 @@ pub struct Stages {
 /// A trial whose files are being stored.
 struct PendingPublish {
     outcome: Outcome,
-    /// False once nobody waits for the files.
+    /// False once the trial is abandoned, which ends the retries of its upload.
     is_awaited: Arc<AtomicBool>,
     started_at: Instant,
 }
@@ -176,16 +176,15 @@ impl Stages {
     pub fn adopt_workspace(&self, fence: Fence, run: Option<RunId>) -> Option<Workspace> {
         let path = self.workspaces.workspace_of(fence);
         self.resume_checkpoints(fence);
-        path.exists().then(|| {
-            self.workspace(
-                PreparedWorkspace {
-                    path,
-                    copy: None,
-                    python: Box::new(Ok(None)),
-                },
-                run,
-            )
-        })
+        if !path.exists() {
+            return None;
+        }
+        let prepared = PreparedWorkspace {
+            path,
+            copy: None,
+            python: Box::new(Ok(None)),
+        };
+        Some(self.workspace(prepared, run))
     }
 
     fn resume_checkpoints(&self, fence: Fence) {
@@ -269,12 +268,8 @@ impl Stages {
 
     /// Changes the limit of the caches. What exceeds it is evicted on another thread.
     pub fn resize_caches(&mut self, bytes_max: u64) -> io::Result<()> {
-        if self
-            .workspaces
-            .cache_bytes_max
-            .swap(bytes_max, Ordering::Relaxed)
-            == bytes_max
-        {
+        let limit = &self.workspaces.cache_bytes_max;
+        if limit.swap(bytes_max, Ordering::Relaxed) == bytes_max {
             return Ok(());
         }
         let _ = self.jobs.send(Job::ResizeCaches);
@@ -318,7 +313,7 @@ impl Stages {
     fn needs_inputs(&self, start: &StartTrial) -> bool {
         start.task.is_traced()
             || attempts::may_need_inputs(start)
-            || self.locks.is_some() && PathLocks::is_needed(start)
+            || (self.locks.is_some() && PathLocks::is_needed(start))
             || self
                 .workspaces
                 .secret_caches
@@ -336,8 +331,8 @@ impl Stages {
     /// Frees up to `bytes`. Without `is_idle` the files that a trial may need right now stay.
     pub fn evict_caches(&mut self, bytes: u64, is_idle: bool) -> Result<(), Error> {
         // The threads remove the workspaces of an earlier daemon, and no trial will start them.
-        let started = self.start_threads();
-        started.map_err(|error| Error::storage("clean up", &self.workspaces.directory, &error))?;
+        self.start_threads()
+            .map_err(|error| Error::storage("clean up", &self.workspaces.directory, &error))?;
         self.workspaces.evict_caches(bytes, is_idle)
     }
 
@@ -347,12 +342,13 @@ impl Stages {
             .publishing
             .values()
             .any(|publishing| publishing.started_at.elapsed() > SLOW_PUBLISH_AFTER);
-        let default_reason = || "is still storing the artifacts of finished steps".to_owned();
-        is_slow.then(|| {
-            self.workspaces
-                .stall_reason()
-                .unwrap_or_else(default_reason)
-        })
+        if !is_slow {
+            return None;
+        }
+        let reason = self.workspaces.stall_reason();
+        Some(
+            reason.unwrap_or_else(|| "is still storing the artifacts of finished steps".to_owned()),
+        )
     }
 
     /// A reader of large values.
@@ -405,7 +401,7 @@ impl Stages {
 
         self.start_threads()?;
         let jobs = self.jobs.clone();
-        // The threads end only after this sender.
+        // Sending cannot fail, because the threads outlive this sender.
         let enqueue = move |start, lock| drop(jobs.send(Job::Prepare(start, lock)));
         if let Some(locks) = &mut self.locks
             && PathLocks::is_needed(&start)
@@ -422,12 +418,10 @@ impl Stages {
     /// Stores the files that a trial publishes, and adds them to its outcome.
     pub fn publish(&mut self, outcome: Outcome, ended: EndedTrial) -> io::Result<()> {
         let is_awaited = Arc::new(AtomicBool::new(true));
-        let started_at = Instant::now();
-        let awaited = is_awaited.clone();
         let publishing = PendingPublish {
             outcome: outcome.clone(),
-            is_awaited: awaited,
-            started_at,
+            is_awaited: is_awaited.clone(),
+            started_at: Instant::now(),
         };
         self.publishing.insert(outcome.fence, publishing);
         let lock = self
@@ -464,14 +458,15 @@ impl Stages {
         if let Some(locks) = &self.locks {
             locks.withdraw(fence);
         }
-        let was_preparing = self.preparing.remove(&fence);
-        if was_preparing {
-            self.abandon_resident(fence);
+        if !self.preparing.remove(&fence) {
+            return None;
         }
-        was_preparing.then_some(AgentInput::ProcessNotStarted { fence })
+        self.abandon_resident(fence);
+        Some(AgentInput::ProcessNotStarted { fence })
     }
 
-    /// A thread may still be working in the directory of an abandoned trial.
+    /// Keeps further trials out of the resident directory of an abandoned trial, where a thread may
+    /// still be working.
     fn abandon_resident(&self, fence: Fence) {
         if let Some(files) = self.workspaces.resident_with_directory(fence) {
             files.abandon();
@@ -519,9 +514,9 @@ impl Stages {
                     self.workspaces.attempts.release(start.fence);
                 }
                 JobResult::CacheHit(outcome, unused) => {
-                    if let Some(mut workspace) =
-                        unused.map(|prepared| self.workspace(prepared, None))
-                    {
+                    if let Some(prepared) = unused {
+                        // Dropping the workspace returns its copy for the next trial.
+                        let mut workspace = self.workspace(prepared, None);
                         workspace.is_reusable = true;
                     }
                     if self.preparing.remove(&outcome.fence) {

@@ -40,7 +40,8 @@ pub(super) struct Replays(Mutex<Option<(Digest, Arc<Recording>)>>);
 impl Replays {
     /// Frees the memory of results that no trial is using.
     pub fn clear(&self) {
-        // Whoever holds the lock may be waiting for memory, and has dropped the old results.
+        // Do not block: the thread with the lock may be waiting for memory, and has already dropped
+        // the old results.
         if let Ok(mut latest) = self.0.try_lock() {
             *latest = None;
         }
@@ -85,13 +86,14 @@ impl Workspaces {
             self.remove(path);
         }
 
-        replayed.map_or_else(
-            |error| ControlFlow::Continue(Err(error)),
-            ControlFlow::Break,
-        )
+        match replayed {
+            Ok(outcome) => ControlFlow::Break(outcome),
+            Err(error) => ControlFlow::Continue(Err(error)),
+        }
     }
 
-    /// None if the trial runs. `project` is where it would, or the reason why it could not.
+    /// None if the trial runs. `project` is its prepared directory, or the error of its
+    /// preparation.
     fn replay(
         &self,
         start: &StartTrial,
@@ -139,8 +141,9 @@ impl Workspaces {
         let trace = step
             .outputs
             .iter()
-            .find_map(|output| Trace::named_by(&output.key, &output.value));
-        let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
+            .find_map(|output| Trace::named_by(&output.key, &output.value))
+            .map(|blob| Trace::load(self, blob))
+            .transpose()?;
         let mut changes = self.changes(start, &recording, step, trace.as_ref(), project)?;
         let is_unaffected = changes.is_empty() && trace.as_ref().is_some_and(Trace::is_complete);
         if mode == ReplayMode::IfUnaffected && !is_unaffected {
@@ -259,22 +262,13 @@ impl Workspaces {
         let mut unrestored = BTreeSet::new();
         if let Some(trace) = trace {
             let stored = trace.load_written_files(self)?;
-            let is_restorable = |write: &Write| match &write.state {
-                FileState::Absent | FileState::Directory | FileState::Link(_) => true,
-                _ => stored
-                    .get(write.path.as_path())
-                    .and_then(|entry| entry.content())
-                    .is_some_and(|content| {
-                        content.is_available() && write.state.hash() == Some(content.hash)
-                    }),
-            };
-
             let writes = trace
                 .writes
                 .iter()
                 .filter(|write| write.path.is_in_project())
                 .cloned();
-            let (writes, lost): (Vec<_>, Vec<_>) = writes.partition(is_restorable);
+            let (writes, lost): (Vec<_>, Vec<_>) =
+                writes.partition(|write| is_restorable(write, &stored));
             unrestored.extend(lost.iter().map(|write| write.path.to_string()));
             let view = LiveFiles {
                 project: &self.root,
@@ -323,6 +317,18 @@ impl Workspaces {
             Unpacker::new(self, Existing::ReplaceFiles).unpack(&Tree::new(stored)?, &directory)?;
         }
         Ok(unrestored.into_iter().collect())
+    }
+}
+
+fn is_restorable(write: &Write, stored: &Tree) -> bool {
+    match &write.state {
+        FileState::Absent | FileState::Directory | FileState::Link(_) => true,
+        _ => stored
+            .get(write.path.as_path())
+            .and_then(|entry| entry.content())
+            .is_some_and(|content| {
+                content.is_available() && write.state.hash() == Some(content.hash)
+            }),
     }
 }
 

@@ -114,14 +114,14 @@ impl Stages {
     }
 
     pub fn resident_files(&self, process_set: u64, has_directory: bool) -> Arc<ResidentFiles> {
-        let directory = || {
+        let directory = has_directory.then(|| {
             self.workspaces
                 .directory
                 .join(format!("resident-{process_set:x}"))
-        };
+        });
         Arc::new(ResidentFiles {
             process_set,
-            directory: has_directory.then(directory),
+            directory,
             contents: Mutex::default(),
             inputs: Mutex::default(),
             is_abandoned: AtomicBool::new(false),
@@ -204,23 +204,29 @@ impl Workspaces {
         let previous = lock(&files.contents).take();
         let patterns = patterns_of(task);
         let snapshot = match previous {
-            None => fs::rename(&workspace.path, directory)
-                .map(|()| workspace.copy.take().map(|copy| copy.snapshot))
-                .map_err(|error| Error::storage("move", &workspace.path, &error)),
+            None => {
+                if let Err(error) = fs::rename(&workspace.path, directory) {
+                    files.abandon();
+                    return Err(Error::storage("move", &workspace.path, &error));
+                }
+                workspace.copy.take().map(|copy| copy.snapshot)
+            }
             Some(previous) => {
                 let [from, to] =
                     [&workspace.path, directory].map(|root| task_directory(task, root));
-                let patterns = previous.patterns.union(&patterns);
-                let patterns: Vec<_> = patterns.flat_map(|text| PathPattern::new(text)).collect();
-                // An earlier trial is at fault, so this one is tried again in a new directory.
-                let to_error = |error| Error::new(Code::Storage, single_line(&error));
-                replace_matches(&patterns, &from, &to)
-                    .map(|()| previous.snapshot)
-                    .map_err(to_error)
+                let patterns: Vec<_> = previous
+                    .patterns
+                    .union(&patterns)
+                    .flat_map(|text| PathPattern::new(text))
+                    .collect();
+                if let Err(error) = replace_matches(&patterns, &from, &to) {
+                    // An earlier trial is at fault, so this one is tried again in a new directory.
+                    files.abandon();
+                    return Err(Error::new(Code::Storage, single_line(&error)));
+                }
+                previous.snapshot
             }
         };
-
-        let snapshot = snapshot.inspect_err(|_| files.abandon())?;
         let python = self.virtual_environment(task, directory);
         *workspace.python = python.clone();
         *lock(&files.contents) = Some(Contents {

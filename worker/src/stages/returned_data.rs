@@ -138,7 +138,8 @@ impl Returner<'_> {
         name: &str,
         value: &Value,
     ) -> Result<Value, Error> {
-        // A reference is many times longer than a short marker.
+        // The size is checked on the way, since a reference is many times longer than a short
+        // marker.
         let mut bytes = 0;
         replace_markers(value, |marker, json| {
             let reference = self.store_marker(writer, name, marker, json)?;
@@ -157,7 +158,7 @@ impl Returner<'_> {
         marker: Marker,
         json: &Json,
     ) -> Result<DataRef, Error> {
-        // Elsewhere, equal paths can be different files.
+        // In containers and on the hosts of plugins, equal paths can be different files.
         if runs_directly(self.task)
             && let Ok(origin) = PathOrigin::deserialize(&json["origin"])
         {
@@ -260,7 +261,8 @@ impl Returner<'_> {
             return Ok(input.reference.clone());
         }
 
-        // The names of these directories differ from attempt to attempt.
+        // These directories are named after the parameter, since their own names differ between
+        // attempts.
         let is_root = given == self.scratch || given == self.step.directory;
         let name = match path.file_name() {
             Some(name) if !is_root => Path::new(name),
@@ -327,7 +329,7 @@ impl Returner<'_> {
         })
     }
 
-    /// A file in an input directory is stored already.
+    /// The content of a file in an input directory, which need not be stored again.
     fn content_in_input(&self, path: &Path) -> Option<FileContent> {
         self.inputs.iter().find_map(|input| {
             let DataRef::Dir { tree, .. } = &input.reference else {
@@ -335,10 +337,9 @@ impl Returner<'_> {
             };
             let inner = path.strip_prefix(&input.path).ok()?;
             let mut listings = self.listings.borrow_mut();
-            let load = || Tree::load_root(self.workspaces, tree.root).ok();
             listings
                 .entry(tree.root)
-                .or_insert_with(load)
+                .or_insert_with(|| Tree::load_root(self.workspaces, tree.root).ok())
                 .as_ref()?
                 .resolve_file(inner)
                 .cloned()
@@ -351,20 +352,15 @@ impl Returner<'_> {
             invalid_path(parameter, path, "cannot be read").with_detail(error.to_string())
         })?;
 
-        // A project's directory also holds the inputs and scratch directories of other steps.
-        let is_below = |root: &PathBuf| {
-            location
-                .strip_prefix(root)
-                .is_ok_and(|relative| !relative.starts_with(".dagmar"))
-        };
-
+        // `.dagmar` is excluded, because it holds the inputs and scratch directories of other
+        // steps.
         let is_object = path.starts_with(self.scratch.join(OBJECTS_SUBDIR));
-        if self
-            .allowed
-            .iter()
-            .any(|root| is_below(root) || is_object && location.starts_with(root))
-        {
-            return Ok(location);
+        for root in self.allowed {
+            if let Ok(relative) = location.strip_prefix(root)
+                && (is_object || !relative.starts_with(".dagmar"))
+            {
+                return Ok(location);
+            }
         }
 
         Err(

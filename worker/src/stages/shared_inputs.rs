@@ -160,11 +160,10 @@ impl SharedInputs {
 
     fn evict_while(&self, is_needed: impl Fn(&Index, u64) -> bool) {
         let mut index = self.index();
-        let unused = index
+        let mut unused: Vec<_> = index
             .inputs
             .iter()
-            .filter(|(_, input)| Arc::strong_count(input) == 1);
-        let mut unused: Vec<_> = unused
+            .filter(|(_, input)| Arc::strong_count(input) == 1)
             .map(|(key, input)| (lock(&input.state).last_used, key.clone()))
             .collect();
         unused.sort_unstable();
@@ -267,7 +266,8 @@ impl SharedInputs {
         };
         let _ = fs::remove_file(input.directory.with_extension(VERIFIED_EXTENSION));
         let trash = self.temporary_path();
-        fs::rename(&input.directory, &trash).ok().map(|()| trash)
+        fs::rename(&input.directory, &trash).ok()?;
+        Some(trash)
     }
 
     fn temporary_path(&self) -> PathBuf {
@@ -434,17 +434,24 @@ impl Workspaces {
         };
 
         let mut walk = Walk::new(path);
-        let is_same = |entry: &Entry| match (walk.next(), &entry.kind) {
-            (Some(Ok((found, _))), _) if *found != *entry.path => false,
-            (Some(Ok((found, Found::File))), EntryKind::File(content)) => {
-                self.is_same_file(&path.join(found), content, since)
+        if !fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir()) {
+            return Ok(false);
+        }
+        for entry in tree.entries() {
+            let is_same = match (walk.next(), &entry.kind) {
+                (Some(Ok((found, _))), _) if *found != *entry.path => false,
+                (Some(Ok((found, Found::File))), EntryKind::File(content)) => {
+                    self.is_same_file(&path.join(found), content, since)
+                }
+                (Some(Ok((_, Found::Link(found)))), EntryKind::Link(target)) => *found == **target,
+                (Some(Ok((_, Found::EmptyDir))), EntryKind::EmptyDir) => true,
+                _ => false,
+            };
+            if !is_same {
+                return Ok(false);
             }
-            (Some(Ok((_, Found::Link(found)))), EntryKind::Link(target)) => *found == **target,
-            (Some(Ok((_, Found::EmptyDir))), EntryKind::EmptyDir) => true,
-            _ => false,
-        };
-        let is_dir = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir());
-        Ok(is_dir && tree.entries().iter().all(is_same) && walk.next().is_none())
+        }
+        Ok(walk.next().is_none())
     }
 
     fn is_same_file(&self, path: &Path, content: &FileContent, since: FileTime) -> bool {
@@ -501,10 +508,10 @@ impl Workspaces {
         }
 
         let verified_at = if is_small {
-            self.inputs.now()
+            self.inputs.now()?
         } else {
-            self.inputs.next_tick()
-        }?;
+            self.inputs.next_tick()?
+        };
         fs::rename(staging, &input.directory)
             .map_err(|error| Error::storage("write", &input.directory, &error))?;
         if !is_small {
@@ -545,9 +552,8 @@ impl Workspaces {
         let is_intact = self.has_content(&spare.reference, &path, spare.verified_at) == Ok(true);
         let Some(Ok((old, into))) = is_intact.then(|| self.layout(&spare.reference, staging))
         else {
-            return remove_all(staging)
-                .map(|()| tree)
-                .map_err(|error| Error::storage("remove", staging, &error));
+            remove_all(staging).map_err(|error| Error::storage("remove", staging, &error))?;
+            return Ok(tree);
         };
         let remaining = spare_inputs::remove_differences(&into, &old, tree);
         Tree::new(remaining.map_err(|error| Error::storage("update", &into, &error))?)
@@ -556,12 +562,6 @@ impl Workspaces {
     /// Hard-links large blobs, unless a step could destroy the only copy by accident. Returns the
     /// entries that remain to be written.
     fn link_large_files(&self, tree: Tree, into: &Path) -> Result<Tree, Error> {
-        let is_linkable = |content: &FileContent| {
-            content.location == FileLocation::Blob
-                && content.size > PACKED_FILE_BYTES_MAX
-                && !content.is_executable
-        };
-
         let store = self.store()?;
         let is_safe = store.is_cache() || !rustix::process::geteuid().is_root();
         if !is_safe || !tree.files().any(|(_, content)| is_linkable(content)) {
@@ -570,27 +570,31 @@ impl Workspaces {
 
         self.make_room(store.root(), Footprint::default(), &tree.blob_sizes())?;
         ContentReader::new(self).prefetch(tree.files().map(|(_, content)| content))?;
-        let link = |path: &Path, content: &FileContent| -> Option<()> {
-            let blob = self.open_blob(content.hash).ok()?;
-            blob.metadata()
-                .ok()
-                .filter(|metadata| metadata.len() == content.size)?;
-            files::create_dir_all(path.parent()?).ok()?;
-            blob.set_permissions(Permissions::from_mode(0o444)).ok()?;
-            fs::hard_link(store.path(content.hash), path).ok()?;
-            // The store excuses a new `ctime` until it has seen the new link.
-            store.read(content.hash).ok().map(drop)
-        };
-
         let mut entries = tree.into_entries();
         // What cannot be linked is copied, which also reports the errors.
-        entries.retain(|entry| {
-            let content = entry.content().filter(|content| is_linkable(content));
-            content
-                .and_then(|content| link(&into.join(&entry.path), content))
-                .is_none()
+        entries.retain(|entry| match entry.content() {
+            Some(content) if is_linkable(content) => {
+                self.link_blob(content, &into.join(&entry.path)).is_none()
+            }
+            _ => true,
         });
         Tree::new(entries)
+    }
+
+    /// Creates a read-only hard link to a blob. None if that fails.
+    fn link_blob(&self, content: &FileContent, path: &Path) -> Option<()> {
+        let store = self.store().ok()?;
+        let blob = self.open_blob(content.hash).ok()?;
+        if blob.metadata().ok()?.len() != content.size {
+            return None;
+        }
+
+        files::create_dir_all(path.parent()?).ok()?;
+        blob.set_permissions(Permissions::from_mode(0o444)).ok()?;
+        fs::hard_link(store.path(content.hash), path).ok()?;
+        // The store excuses a new `ctime` until it has seen the new link.
+        store.read(content.hash).ok()?;
+        Some(())
     }
 }
 
@@ -609,14 +613,23 @@ fn scan(path: &Path, since: FileTime, inotify: &mut Option<OwnedFd>) -> bool {
     let mut has_newer = false;
     for entry in WalkDir::new(path).follow_root_links(false) {
         let Ok(entry) = entry else { return true };
-        if entry.file_type().is_dir() {
-            inotify.take_if(|fd| inotify::add_watch(&*fd, entry.path(), events).is_err());
+        if entry.file_type().is_dir()
+            && let Some(fd) = inotify.as_ref()
+            && inotify::add_watch(fd, entry.path(), events).is_err()
+        {
+            *inotify = None;
         }
         has_newer |= !entry
             .metadata()
             .is_ok_and(|metadata| changed_at(&metadata) < since);
     }
     has_newer
+}
+
+fn is_linkable(content: &FileContent) -> bool {
+    content.location == FileLocation::Blob
+        && content.size > PACKED_FILE_BYTES_MAX
+        && !content.is_executable
 }
 
 fn is_in_bucket(content: &FileContent) -> bool {
@@ -664,19 +677,20 @@ fn disk_bytes(reference: &DataRef) -> u64 {
 
 /// A name that JSON can hold: bytes that are not UTF-8 become `%XX`.
 fn text_name(name: &Path) -> PathBuf {
-    let escape = |component: &std::ffi::OsStr| {
-        let mut text = String::new();
-        for chunk in component.as_bytes().utf8_chunks() {
-            text.push_str(chunk.valid());
-            text.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
-        }
-        // The end has the extension.
-        while text.len() > NAME_BYTES_MAX {
-            text.remove(0);
-        }
-        text
-    };
-    name.iter().map(escape).collect()
+    name.iter().map(escape_component).collect()
+}
+
+fn escape_component(component: &std::ffi::OsStr) -> String {
+    let mut text = String::new();
+    for chunk in component.as_bytes().utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
+    }
+    // Shorten from the start, to keep the extension.
+    while text.len() > NAME_BYTES_MAX {
+        text.remove(0);
+    }
+    text
 }
 
 /// What an input held at a time. It is stored beside a large input, for later workers.
@@ -712,7 +726,7 @@ fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
-/// What is not deleted now is deleted by the next daemon.
+/// Deletes discarded inputs. Whatever remains is deleted by the next daemon.
 fn delete(paths: Vec<PathBuf>, in_background: bool) {
     if paths.is_empty() {
         return;

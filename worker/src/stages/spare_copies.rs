@@ -21,10 +21,15 @@ const IDLE_COPIES_MAX: usize = 2;
 const SURPLUS_TTL: Duration = Duration::from_secs(1);
 
 pub struct SpareCopies {
-    /// Each copy with the time at which it was added, oldest first.
-    copies: Mutex<Vec<(ProjectCopy, Instant)>>,
+    /// Oldest first.
+    copies: Mutex<Vec<Spare>>,
     /// The number in the name of the next copy.
     next: AtomicU64,
+}
+
+struct Spare {
+    copy: ProjectCopy,
+    added_at: Instant,
 }
 
 impl SpareCopies {
@@ -39,22 +44,27 @@ impl SpareCopies {
 
     pub fn take(&self, code: Digest) -> Option<ProjectCopy> {
         let mut copies = lock(&self.copies);
-        let index = copies.iter().rposition(|(copy, _)| copy.code == code)?;
-        Some(copies.remove(index).0)
+        let index = copies.iter().rposition(|spare| spare.copy.code == code)?;
+        Some(copies.remove(index).copy)
     }
 
     fn add(&self, copy: ProjectCopy) {
-        lock(&self.copies).push((copy, Instant::now()));
+        lock(&self.copies).push(Spare {
+            copy,
+            added_at: Instant::now(),
+        });
     }
 
     fn has(&self, code: Digest) -> bool {
-        lock(&self.copies).iter().any(|(copy, _)| copy.code == code)
+        lock(&self.copies)
+            .iter()
+            .any(|spare| spare.copy.code == code)
     }
 
     /// Takes the oldest copy if it has expired.
     fn take_surplus(&self, now: Instant) -> Option<ProjectCopy> {
         let mut copies = lock(&self.copies);
-        (next_expiry(&copies)? <= now).then(|| copies.remove(0).0)
+        (next_expiry(&copies)? <= now).then(|| copies.remove(0).copy)
     }
 
     /// When the next copy expires.
@@ -63,17 +73,17 @@ impl SpareCopies {
     }
 }
 
-fn next_expiry(copies: &[(ProjectCopy, Instant)]) -> Option<Instant> {
-    (copies.len() > IDLE_COPIES_MAX).then(|| copies[0].1 + SURPLUS_TTL)
+fn next_expiry(copies: &[Spare]) -> Option<Instant> {
+    (copies.len() > IDLE_COPIES_MAX).then(|| copies[0].added_at + SURPLUS_TTL)
 }
 
 impl Workspaces {
     /// Puts a copy of a project at `path`.
     pub(super) fn copy_to(&self, code: Digest, path: &Path) -> Result<ProjectCopy, Error> {
-        let mut copy = self
-            .spare_copies
-            .take(code)
-            .map_or_else(|| self.new_copy(code), Ok)?;
+        let mut copy = match self.spare_copies.take(code) {
+            Some(spare) => spare,
+            None => self.new_copy(code)?,
+        };
         if let Err(error) = copy.move_to(path.to_owned()) {
             self.remove(&copy.path);
             return Err(Error::storage("move", &copy.path, &error));
@@ -83,7 +93,7 @@ impl Workspaces {
 
     /// Copies a project for the next trial that needs it, which then starts without a wait.
     pub fn prepare_ahead(&self, code: Digest) {
-        // The directory of a local run is removed at its end, which waits for no copy.
+        // Not in a local run: its directory is removed at its end, even during a copy.
         let is_needed =
             self.remote.is_some() && !self.is_detached() && !self.spare_copies.has(code);
         if is_needed && let Ok(copy) = self.new_copy(code) {
@@ -109,15 +119,15 @@ impl Workspaces {
 
     /// Removes one expired copy.
     pub fn remove_surplus(&self, now: Instant) {
-        for copy in self.spare_copies.take_surplus(now).iter() {
+        if let Some(copy) = self.spare_copies.take_surplus(now) {
             self.remove(&copy.path);
         }
     }
 
     pub(super) fn clear_spare_copies(&self) {
         let copies = std::mem::take(&mut *lock(&self.spare_copies.copies));
-        for (copy, _) in copies.iter() {
-            self.remove(&copy.path);
+        for spare in &copies {
+            self.remove(&spare.copy.path);
         }
     }
 
@@ -126,25 +136,24 @@ impl Workspaces {
         self.directory.join(format!(".spare-{number:x}"))
     }
 
-    fn new_copy(&self, code: Digest) -> Result<ProjectCopy, Error> {
-        let unpack = |path: &Path| {
-            let snapshot = self.project(code)?;
-            code_snapshot::unpack(self, &snapshot, path)?;
-            let copy = ProjectCopy::new(code, snapshot, path.to_owned());
-            copy.map_err(|error| Error::storage("read", path, &error))
-        };
+    fn unpack_copy(&self, code: Digest, path: &Path) -> Result<ProjectCopy, Error> {
+        let snapshot = self.project(code)?;
+        code_snapshot::unpack(self, &snapshot, path)?;
+        let copy = ProjectCopy::new(code, snapshot, path.to_owned());
+        copy.map_err(|error| Error::storage("read", path, &error))
+    }
 
+    fn new_copy(&self, code: Digest) -> Result<ProjectCopy, Error> {
         // A project that cannot be fetched gets no second try.
         self.project(code)?;
         let path = self.next_spare_path();
-        let result = unpack(&path).or_else(|_| {
+        let result = self.unpack_copy(code, &path).or_else(|_| {
             // A file may be missing in the store, or damaged: all of them are checked again.
             self.invalidate(code);
             if path.exists() {
-                let removed = remove_all(&path);
-                removed.map_err(|error| Error::storage("remove", &path, &error))?;
+                remove_all(&path).map_err(|error| Error::storage("remove", &path, &error))?;
             }
-            unpack(&path)
+            self.unpack_copy(code, &path)
         });
         result.inspect_err(|_| self.remove(&path))
     }

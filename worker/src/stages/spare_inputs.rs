@@ -28,11 +28,11 @@ pub fn keep_spare_inputs(run_dir: &Path, store: &Path) -> bool {
 
     let _ = fs::rename(&spares, run_dir.join("replaced-spares"));
     let is_new = fs::create_dir(&spares).is_ok();
-    for path in records
-        .into_iter()
-        .flat_map(|record| [record.with_extension(""), record])
-    {
-        let _ = fs::rename(&path, spares.join(path.file_name().unwrap_or_default()));
+    for record in records {
+        let input = record.with_extension("");
+        for path in [input, record] {
+            let _ = fs::rename(&path, spares.join(path.file_name().unwrap_or_default()));
+        }
     }
     is_new
 }
@@ -65,20 +65,6 @@ pub(super) fn remove_differences(
     old: &Tree,
     new: Tree,
 ) -> std::io::Result<Vec<Entry>> {
-    let contains = |tree: &Tree, entry: &Entry| match (tree.get(&entry.path), &entry.kind) {
-        (
-            Some(Entry {
-                kind: EntryKind::File(found),
-                ..
-            }),
-            EntryKind::File(file),
-        ) => {
-            (found.hash, found.size, found.is_executable)
-                == (file.hash, file.size, file.is_executable)
-        }
-        (found, kind) => found.is_some_and(|found| found.kind == *kind),
-    };
-
     for Entry { path, .. } in old.entries().iter().filter(|entry| !contains(&new, entry)) {
         remove_all(&directory.join(path))?;
         let parents = path
@@ -86,14 +72,31 @@ pub(super) fn remove_differences(
             .skip(1)
             .filter(|parent| *parent != Path::new(""));
         // This stops at the first directory that is not empty.
-        let _ = parents
-            .map(|parent| directory.join(parent))
-            .try_for_each(fs::remove_dir);
+        for parent in parents {
+            if fs::remove_dir(directory.join(parent)).is_err() {
+                break;
+            }
+        }
     }
 
     let mut entries = new.into_entries();
     entries.retain(|entry| !contains(old, entry));
     Ok(entries)
+}
+
+/// Whether a tree has an equal entry, wherever its content is stored.
+fn contains(tree: &Tree, entry: &Entry) -> bool {
+    let Some(found) = tree.get(&entry.path) else {
+        return false;
+    };
+    match (&found.kind, &entry.kind) {
+        (EntryKind::File(found), EntryKind::File(file)) => {
+            found.hash == file.hash
+                && found.size == file.size
+                && found.is_executable == file.is_executable
+        }
+        (found, kind) => found == kind,
+    }
 }
 
 fn records_in(inputs: &Path) -> Vec<PathBuf> {

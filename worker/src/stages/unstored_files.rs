@@ -22,25 +22,28 @@ const VISITED_MAX: usize = 100_000;
 /// None if there are no such files. `stored` has the patterns of the files that were stored.
 pub fn summary(directory: &Path, stored: &[PathPattern]) -> Option<OutputValue> {
     let mut unstored = search(directory, stored);
-    unstored.sort_unstable_by(|a, b| (Reverse(a.0), &a.1).cmp(&(Reverse(b.0), &b.1)));
-    let listed = unstored.iter().take(LISTED_MAX);
-    let listed = listed.map(|(size, path)| format!("{path} ({})", display::format_bytes(*size)));
+    if unstored.is_empty() {
+        return None;
+    }
+    unstored.sort_unstable_by(|a, b| (Reverse(a.size), &a.path).cmp(&(Reverse(b.size), &b.path)));
+    let listed = unstored
+        .iter()
+        .take(LISTED_MAX)
+        .map(|UnstoredFile { size, path }| format!("{path} ({})", display::format_bytes(*size)));
     let mut text = listed.collect::<Vec<_>>().join(", ");
     if unstored.len() > LISTED_MAX {
         text += &format!(" and {} more", unstored.len() - LISTED_MAX);
     }
 
-    let key = OutputKind::UnstoredFiles.key("");
-    let value = Value::text(&text);
-    (!unstored.is_empty()).then_some(OutputValue {
-        key,
-        value,
+    Some(OutputValue {
+        key: OutputKind::UnstoredFiles.key(""),
+        value: Value::text(&text),
         source: OutputSource::Variable,
     })
 }
 
 /// Sizes and paths of unstored files. Uses two threads, because the next step is waiting.
-fn search(directory: &Path, stored: &[PathPattern]) -> Vec<(u64, String)> {
+fn search(directory: &Path, stored: &[PathPattern]) -> Vec<UnstoredFile> {
     let mut first = Search {
         stored,
         unstored: Vec::new(),
@@ -67,10 +70,14 @@ fn search(directory: &Path, stored: &[PathPattern]) -> Vec<(u64, String)> {
     first.unstored
 }
 
+struct UnstoredFile {
+    size: u64,
+    path: String,
+}
+
 struct Search<'a> {
     stored: &'a [PathPattern],
-    /// Sizes and paths.
-    unstored: Vec<(u64, String)>,
+    unstored: Vec<UnstoredFile>,
     /// Directories still to visit.
     pending_dirs: Vec<(PathBuf, String)>,
     visited: usize,
@@ -94,8 +101,8 @@ impl Search<'_> {
                 continue;
             };
 
-            let name = entry.file_name();
-            let name = name.to_string_lossy();
+            let file_name = entry.file_name();
+            let name = file_name.to_string_lossy();
             if is_unmodified_input(&metadata) || name.starts_with('.') || name == PYCACHE_DIR {
                 continue;
             }
@@ -115,7 +122,10 @@ impl Search<'_> {
                     self.pending_dirs.push((entry.path(), child_path));
                 }
             } else if metadata.is_file() && patterns.next().is_none() {
-                self.unstored.push((metadata.len(), child_path));
+                self.unstored.push(UnstoredFile {
+                    size: metadata.len(),
+                    path: child_path,
+                });
             }
         }
     }

@@ -216,6 +216,11 @@ impl Workspaces {
         Ok(workspaces)
     }
 
+    /// The variables in `environment`; none until it is set.
+    pub(super) fn worker_variables(&self) -> &[(OsString, OsString)] {
+        self.environment.get().map_or(&[], Vec::as_slice)
+    }
+
     /// Whether a trial runs in the directory of all others.
     pub fn is_in_place(&self, start: &StartTrial) -> bool {
         self.remote.is_none() && start.code_snapshot.is_none()
@@ -289,16 +294,13 @@ impl Workspaces {
 
     /// Fetches a trial's project and input files. Returns its workspace; None if it runs in place.
     pub fn prepare(&self, start: &StartTrial) -> Result<Option<PreparedWorkspace>, Error> {
-        let environment = self
-            .environment
-            .get()
-            .map(Vec::as_slice)
-            .unwrap_or_default();
+        let environment = self.worker_variables();
         if self.is_in_place(start) {
             self.secret_caches
                 .for_trial(start)
                 .fetch_missing(&start.task, &self.root, environment);
-            return self.get_inputs(start, &self.root).map(|()| None);
+            self.get_inputs(start, &self.root)?;
+            return Ok(None);
         }
 
         let path = self.workspace_of(start.fence);
@@ -310,37 +312,43 @@ impl Workspaces {
                 .with_detail("each step runs in a copy of the project and cannot leave it"));
         }
 
-        let created = match start.code_snapshot {
-            Some(code) => self.copy_to(code, &path).map(|copy| Some(Box::new(copy))),
-            None => fs::create_dir_all(&path)
-                .map(|()| None)
-                .map_err(|error| Error::storage("make", &path, &error)),
-        };
-
-        let created = created.and_then(|copy| {
-            self.get_inputs(start, &path)?;
-            self.restore_checkpoint(start, &path)?;
-            if let Some(run_as) = run_as::current() {
-                let chowned = run_as.chown_tree(&path);
-                chowned.map_err(|error| Error::storage("give", &path, &error))?;
-            }
-            self.secret_caches
-                .for_trial(start)
-                .fetch_missing(&start.task, &path, environment);
-            Ok(copy)
-        });
-        let copy = created.inspect_err(|_| self.remove(&path))?;
+        let copy = self
+            .fill_workspace(start, &path)
+            .inspect_err(|_| self.remove(&path))?;
         let python = Box::new(self.virtual_environment(&start.task, &path));
         Ok(Some(PreparedWorkspace { path, copy, python }))
     }
 
-    /// Not for the worker's loop: the submitter decides how much there is to read.
+    /// Creates a workspace with the project, the artifacts and the checkpoint of a trial, and
+    /// fetches its secrets.
+    fn fill_workspace(
+        &self,
+        start: &StartTrial,
+        path: &Path,
+    ) -> Result<Option<Box<ProjectCopy>>, Error> {
+        let copy = match start.code_snapshot {
+            Some(code) => Some(Box::new(self.copy_to(code, path)?)),
+            None => {
+                fs::create_dir_all(path).map_err(|error| Error::storage("make", path, &error))?;
+                None
+            }
+        };
+        self.get_inputs(start, path)?;
+        self.restore_checkpoint(start, path)?;
+
+        if let Some(user) = run_as::current() {
+            user.chown_tree(path)
+                .map_err(|error| Error::storage("give", path, &error))?;
+        }
+        let secrets = self.secret_caches.for_trial(start);
+        secrets.fetch_missing(&start.task, path, self.worker_variables());
+        Ok(copy)
+    }
+
+    /// Resolves the virtual environment of a task. Call it only on a stage thread: the submitter
+    /// decides how much there is to read.
     pub(super) fn virtual_environment(&self, task: &Task, workspace: &Path) -> ResolvedEnvironment {
-        let environment = self
-            .environment
-            .get()
-            .map(Vec::as_slice)
-            .unwrap_or_default();
+        let environment = self.worker_variables();
         let fallback = self.directory.parent().unwrap_or(workspace);
         let cache_dir = virtual_environment::cache_dir(environment, fallback);
         VirtualEnvironment::for_task(task, workspace, true, &cache_dir)
@@ -374,15 +382,15 @@ impl Workspaces {
         };
 
         let selected = select_artifacts(self, catalog, &start.scope.artifacts(), &exists_locally)?;
-        selected
-            .iter()
-            .try_for_each(|tree| unpacker.unpack(tree, &directory))?;
+        for tree in &selected {
+            unpacker.unpack(tree, &directory)?;
+        }
         self.record_unpacked(&selected, &directory);
         Ok(())
     }
 
     /// Stores the artifacts of an ended trial and adds them to its outcome, with a note on unstored
-    /// files. `is_awaited` becomes false when nobody waits for the result any more.
+    /// files. `is_awaited` becomes false when the trial is abandoned.
     pub fn publish(
         &self,
         mut outcome: Outcome,
@@ -479,7 +487,10 @@ impl Workspaces {
         ended: &EndedTrial,
         outcome: &mut Outcome,
     ) -> Result<(), Error> {
-        let Err(error) = inputs.iter().try_for_each(|input| self.check_input(input)) else {
+        let first_error = inputs
+            .iter()
+            .find_map(|input| self.check_input(input).err());
+        let Some(error) = first_error else {
             return Ok(());
         };
         if outcome.status == TrialStatus::Succeeded {
@@ -583,7 +594,8 @@ impl Workspaces {
         self.inputs.evict(u64::MAX);
         let store = self.store()?;
         if is_idle {
-            store.remove(blobs).map(|()| true)
+            store.remove(blobs)?;
+            Ok(true)
         } else {
             store.remove_unused(blobs)
         }
@@ -645,9 +657,10 @@ impl Workspaces {
     ) -> Result<(), Error> {
         let store = self.store()?;
         let Some(remote) = &self.remote else {
-            return blobs
-                .into_iter()
-                .try_for_each(|blob| store.read(blob).map(|_| ()));
+            for blob in blobs {
+                store.read(blob)?;
+            }
+            return Ok(());
         };
         let is_missing = |blob: &Digest| store.read(*blob).is_err();
         self.fetches
@@ -732,7 +745,7 @@ pub fn is_transient(error: &Error) -> bool {
 }
 
 /// Whether a trial could not be prepared because of this host or its connections. Any other problem
-/// is one of the step, such as a file that nobody has put, and would be the same on every worker.
+/// is the step's own, such as a file that no step has put, and would be the same on every worker.
 pub fn is_staging_failure(error: &Error) -> bool {
     is_transient(error) || matches!(error.code, Code::Storage | Code::Internal)
 }

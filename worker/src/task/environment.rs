@@ -101,13 +101,14 @@ struct SharedEnvironment {
     /// The file of `$DAGMAR_PARAMETERS`, or for a map that of `$DAGMAR_LISTS`.
     file: PathBuf,
     file_stamp: FileStamp,
-    /// For a map, the parameters that all of its items see. Else those of the latest environment,
-    /// until the next one takes them. Large values are still references.
+    /// For a map, the parameters that all of its items see. Otherwise empty, except in the latest
+    /// environment, until the next environment takes them. Large values are still references.
     values: BTreeMap<Arc<str>, Value>,
     /// The bytes still available for parameter variables.
     budget: usize,
     /// Kept alive because the key holds the addresses of scope and task.
-    _keep_alive: (Scope, Option<Arc<Task>>),
+    scope: Scope,
+    _task: Option<Arc<Task>>,
     /// For a handler or a finalizer: the steps before it, whose failures are next to `file`.
     preceding: Option<Arc<PrecedingResults>>,
 }
@@ -282,7 +283,7 @@ impl Environments {
         extra_variables: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
     ) -> io::Result<ScopeKey> {
-        let task = Some(&start.task).filter(|task| has_own_variables(task, extra_variables));
+        let task = has_own_variables(&start.task, extra_variables).then_some(&start.task);
         let preceding = start
             .preceding_steps
             .as_ref()
@@ -299,8 +300,7 @@ impl Environments {
                 .by_key
                 .remove(&key)
                 .map_or(0, |damaged| damaged.references);
-            let map = parameters::map_scope(&start.scope, &start.name.maps);
-            let map = map
+            let map = parameters::map_scope(&start.scope, &start.name.maps)
                 .map(|scope| self.define_for_map(start, scope, batch))
                 .transpose()?;
             let shared = self.define_for_steps(start, map, extra_variables, batch)?;
@@ -330,10 +330,13 @@ impl Environments {
             exported_variables::create_file(&output)?;
         }
 
-        let id = self.by_key.get_mut(&key).map_or(BASE_ID, |shared| {
-            shared.references += 1;
-            shared.id
-        });
+        let id = match self.by_key.get_mut(&key) {
+            Some(shared) => {
+                shared.references += 1;
+                shared.id
+            }
+            None => BASE_ID,
+        };
         let mut additions = trial_variables(start, &output);
         self.thread_counts.add_for_task(&start.task, &mut additions);
         if self.is_traced {
@@ -445,7 +448,8 @@ impl Environments {
                 BTreeMap::new()
             },
             budget: parent.budget,
-            _keep_alive: (start.scope.clone(), Some(start.task.clone())),
+            scope: start.scope.clone(),
+            _task: Some(start.task.clone()),
             preceding: start.preceding_steps.clone(),
         })
     }
@@ -531,9 +535,10 @@ impl Environments {
         let key = self.latest.take()?;
         let latest = self.by_key.get_mut(&key)?;
         let values = std::mem::take(&mut latest.values);
-        let (scope, _) = &latest._keep_alive;
+        let scope = &latest.scope;
         let base = |scope: &Scope| scope.base.as_ref().map(Arc::as_ptr);
-        if (key.run, key.gets_paths) != (start.name.run, gets_paths(&start.task))
+        if key.run != start.name.run
+            || key.gets_paths != gets_paths(&start.task)
             || key.gets_variables != gets_variables(&start.task)
             || base(scope) != base(&start.scope)
         {
@@ -582,19 +587,17 @@ impl Environments {
         self.add_parameter_variables(start, &values, &mut budget, &mut entries)?;
         let (file, file_stamp) = self.write_parameters(start, ParameterFile::Lists, &lists)?;
         let id = self.define(BASE_ID, &entries, batch);
-        let _keep_alive = (map_scope, None);
-        let map = None;
-        let preceding = None;
         let shared = SharedEnvironment {
             id,
             references,
-            map,
+            map: None,
             file,
             file_stamp,
             values,
             budget,
-            _keep_alive,
-            preceding,
+            scope: map_scope,
+            _task: None,
+            preceding: None,
         };
         self.by_key.insert(key, shared);
         Ok(key)
@@ -674,8 +677,8 @@ impl Environments {
                 failure.get_or_init(|| error);
                 None
             };
-            let value = parameters::substitute(template, &start.scope, &delivered);
-            let value = value.map_err(|error| failure.into_inner().unwrap_or(error))?;
+            let value = parameters::substitute(template, &start.scope, &delivered)
+                .map_err(|error| failure.into_inner().unwrap_or(error))?;
 
             total_bytes += value.len();
             if total_bytes > ENVIRONMENT_BYTES_MAX {
@@ -738,8 +741,8 @@ impl Environments {
         Ok((path, file_stamp))
     }
 
-    /// Removes the files with parameters that no trial reads. If none runs, those of an earlier
-    /// daemon go, too.
+    /// Removes the files with parameters that no trial reads. If no trial runs, the files of an
+    /// earlier daemon are removed too.
     pub fn clean(&mut self, is_idle: bool, batch: &mut RequestBatch) -> io::Result<()> {
         self.remove_idle(batch);
         if is_idle {
@@ -751,11 +754,10 @@ impl Environments {
     }
 
     fn remove_idle(&mut self, batch: &mut RequestBatch) {
-        let is_idle = |(_, shared): &(&ScopeKey, &SharedEnvironment)| shared.references == 0;
         let idle: Vec<ScopeKey> = self
             .by_key
             .iter()
-            .filter(is_idle)
+            .filter(|(_, shared)| shared.references == 0)
             .map(|(key, _)| *key)
             .collect();
         for key in idle {
@@ -777,7 +779,8 @@ impl Environments {
         }
     }
 
-    /// Every trial has a file of parameters, including one that an earlier daemon has started.
+    /// Removes a run's directory if it has no parameter files. Every running trial has such a file,
+    /// even if an earlier daemon started it.
     fn remove_directory_if_unused(&self, run: RunNo) {
         let directory = self.directory(run);
         if fs::remove_dir(directory.join(PARAMETERS_DIR)).is_ok() {
@@ -834,19 +837,15 @@ fn key_of(start: &StartTrial, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeK
         .as_ref()
         .map_or(0, |base| Arc::as_ptr(base) as usize);
     let task = task.map_or(0, |task| Arc::as_ptr(task) as usize);
-    let run = start.name.run;
-    let overlay = scope.overlay.identity();
-    let gets_paths = gets_paths(&start.task);
-    let gets_variables = gets_variables(&start.task);
     ScopeKey {
-        run,
-        overlay,
+        run: start.name.run,
+        overlay: scope.overlay.identity(),
         base,
         task,
         preceding: 0,
         variables_hash: 0,
-        gets_paths,
-        gets_variables,
+        gets_paths: gets_paths(&start.task),
+        gets_variables: gets_variables(&start.task),
     }
 }
 

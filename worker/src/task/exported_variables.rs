@@ -227,10 +227,12 @@ pub fn metrics(exports: &[u8]) -> Vec<MetricRecord<'static>> {
     }
     let exported = parse_variables(exports, &[]).unwrap_or_default();
     let now = clock::wall();
-    let records = exported.iter().filter_map(|(variable, text)| {
-        MetricRecord::from_variable(variable, &String::from_utf8_lossy(text), now)
-    });
-    let mut records: Vec<_> = records.collect();
+    let mut records: Vec<_> = exported
+        .iter()
+        .filter_map(|(variable, text)| {
+            MetricRecord::from_variable(variable, &String::from_utf8_lossy(text), now)
+        })
+        .collect();
     records.sort_by_key(|record| record.step);
     records
 }

@@ -47,7 +47,9 @@ impl RunHomes {
         let home = self.hold(self.root.join(run.to_string()));
         let create = |path: &Path| DirBuilder::new().recursive(true).mode(0o700).create(path);
         create(&home.0)?;
-        run_as::current().map_or(Ok(()), |user| user.chown_tree(&home.0))?;
+        if let Some(user) = run_as::current() {
+            user.chown_tree(&home.0)?;
+        }
         // If a step has made this impossible, that is no fault of the host.
         let _ = run_as::impersonate(|| create(&home.0.join(TEMP_SUBDIR)));
         Ok(home)
@@ -69,7 +71,8 @@ impl RunHomes {
             if Arc::strong_count(home) > 1 {
                 *last_used = now;
             } else if now.duration_since(*last_used) >= idle_time {
-                // The run may come back while its files are being deleted.
+                // Rename it first, because another step of the run may start while its files are
+                // being deleted.
                 let renamed = path.with_extension("old");
                 if fs::rename(path, &renamed).is_err() {
                     return path.exists();

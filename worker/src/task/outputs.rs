@@ -46,24 +46,23 @@ pub fn collect(
     returns: &[Return],
     kinds: &ParameterKinds,
 ) -> Result<Vec<OutputValue>, BadOutput> {
-    let lines = read(path, OutputLocation::File, VALUES_BYTES_MAX);
-    let exports = parameters.map(|parameters| (exported_variables::exports_path(path), parameters));
-    let exported = exports
-        .as_ref()
-        .map(|(path, _)| read(path, OutputLocation::Exports, EXPORTS_BYTES_MAX));
-    let lines = lines?.map_or_else(|| Ok(Vec::new()), |bytes| parse(&bytes, kinds))?;
-    let (Some(exported), Some(parameters)) = (exported.transpose()?, parameters) else {
+    let lines = match read(path, OutputLocation::File, VALUES_BYTES_MAX)? {
+        Some(bytes) => parse(&bytes, kinds)?,
+        None => Vec::new(),
+    };
+    let Some(parameters) = parameters else {
         return Ok(lines);
     };
 
-    let deleted = || BadOutput {
-        location: OutputLocation::Exports,
-        reason: "their file was deleted before the script ended; do not delete the directory of \
-                 $DAGMAR_OUTPUT"
-            .into(),
+    let exports_path = exported_variables::exports_path(path);
+    let Some(exported) = read(&exports_path, OutputLocation::Exports, EXPORTS_BYTES_MAX)? else {
+        let reason = "their file was deleted before the script ended; do not delete the directory \
+                      of $DAGMAR_OUTPUT";
+        return Err(BadOutput {
+            location: OutputLocation::Exports,
+            reason: reason.into(),
+        });
     };
-
-    let exported = exported.ok_or_else(deleted)?;
     let mut merged = exported_variables::outputs(&exported, parameters, returns, kinds)?;
     for (name, output) in &merged {
         check_is_data(name, &output.value).map_err(|error| BadOutput {
@@ -105,20 +104,18 @@ struct ReservedKey {
 /// anywhere, such as the response of a server.
 fn check_is_data(name: &str, value: &Value) -> Result<(), ReservedKey> {
     let json = value.raw_json();
-    let is_key = |key: &&str| json.contains(&format!("\"{key}\": "));
-    let keys = if json.starts_with(['{', '[']) {
-        &EXECUTABLE_KEYS[..]
-    } else {
-        &[]
-    };
-
-    match keys.iter().copied().find(is_key) {
-        Some(key) => Err(ReservedKey {
-            output: name.to_owned(),
-            key,
-        }),
-        None => Ok(()),
+    if !json.starts_with(['{', '[']) {
+        return Ok(());
     }
+    for key in EXECUTABLE_KEYS {
+        if json.contains(&format!("\"{key}\": ")) {
+            return Err(ReservedKey {
+                output: name.to_owned(),
+                key,
+            });
+        }
+    }
+    Ok(())
 }
 
 /// Whether the outputs need the catalog: an outcome holds only small values, and a step may
@@ -145,7 +142,8 @@ fn read(
         reason,
     };
 
-    // The task may have left a link or a FIFO here: do not follow the one, nor wait for the other.
+    // The task may have left a link or a FIFO here: do not follow a link, and do not block on a
+    // FIFO.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
     let file = match run_as::impersonate(|| rustix::fs::open(path, flags, Mode::empty())) {
         Ok(file) => fs::File::from(file),
@@ -256,7 +254,10 @@ fn remove_one(path: &Path) {
 }
 
 /// A value with the precedence of the way it was set. On a tie, the last one wins.
-type Ranked = (Precedence, Value);
+struct Ranked {
+    precedence: Precedence,
+    value: Value,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Precedence {
@@ -297,17 +298,17 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             let Some((name, precedence, value)) = parse_typed(typed, kinds) else {
                 return Err(bad("invalid typed value; expected `name=value`"));
             };
-            add_ranked(&mut values, name, (precedence, value));
+            add_ranked(&mut values, name, precedence, value);
             continue;
         }
 
         let (name, value) = parse_assignment(line, &mut lines, kinds)?;
-        add_ranked(&mut values, name, (Precedence::Line, value));
+        add_ranked(&mut values, name, Precedence::Line, value);
     }
 
     let size: usize = values
         .iter()
-        .map(|(name, (_, value))| name.len() + value.raw_json().len())
+        .map(|(name, ranked)| name.len() + ranked.value.raw_json().len())
         .sum();
     if size > VALUES_BYTES_MAX {
         return Err(too_large(
@@ -363,12 +364,17 @@ fn bad_line(number: usize, reason: &str) -> BadOutput {
     }
 }
 
-fn add_ranked<'a>(values: &mut BTreeMap<&'a str, Ranked>, name: &'a str, ranked: Ranked) {
+fn add_ranked<'a>(
+    values: &mut BTreeMap<&'a str, Ranked>,
+    name: &'a str,
+    precedence: Precedence,
+    value: Value,
+) {
     if values
         .get(name)
-        .is_none_or(|(earlier, _)| *earlier <= ranked.0)
+        .is_none_or(|earlier| earlier.precedence <= precedence)
     {
-        values.insert(name, ranked);
+        values.insert(name, Ranked { precedence, value });
     }
 }
 
@@ -377,23 +383,20 @@ fn by_name(
     others: BTreeMap<Arc<str>, OutputValue>,
     values: BTreeMap<&str, Ranked>,
 ) -> Vec<OutputValue> {
-    let output = |(name, (precedence, value))| OutputValue {
-        key: OutputKind::Parameter.key(name),
-        value,
-        source: if precedence == Precedence::Set {
-            OutputSource::Variable
-        } else {
-            OutputSource::File
-        },
-    };
-
-    let all = others.into_values().chain(values.into_iter().map(output));
-    let sorted: BTreeMap<Arc<str>, OutputValue> =
-        all.map(|output| (output.key.clone(), output)).collect();
+    let mut sorted = others;
+    for (name, Ranked { precedence, value }) in values {
+        let key = OutputKind::Parameter.key(name);
+        let source = match precedence {
+            Precedence::Set => OutputSource::Variable,
+            Precedence::Line | Precedence::Returned => OutputSource::File,
+        };
+        sorted.insert(key.clone(), OutputValue { key, value, source });
+    }
     sorted.into_values().collect()
 }
 
-/// Parses a line that names a file to store or a code identity. None if the line is a value.
+/// Parses a line that names a file to store or a code identity. None if the line is a value, and
+/// `Some(None)` if it is malformed.
 fn parse_other(line: &str) -> Option<Option<OutputValue>> {
     let text = |json| Value::parse(json).ok().and_then(|json| json.as_text());
     if let Some(path) = line.strip_prefix(PUT_FILE) {
@@ -475,9 +478,10 @@ impl<'a> Lines<'a> {
             if line == end {
                 return Ok(text);
             }
-            if !std::mem::replace(&mut first, false) {
+            if !first {
                 text.push('\n');
             }
+            first = false;
             text.push_str(line);
         }
 

@@ -103,14 +103,19 @@ pub fn substitute<'t>(
     })
 }
 
-/// The scope that all items of the innermost map around a trial share. The trial's own scope and
-/// that of its item are above it.
+/// The scope that all items of the innermost map around a trial share.
 pub fn map_scope<'a>(scope: &'a Scope, maps: &[MapNames]) -> Option<&'a Arc<Scope>> {
     if maps.is_empty() {
-        None
-    } else {
-        scope.base.as_ref()?.base.as_ref()
+        return None;
     }
+    enclosing_map(scope)
+}
+
+/// The scope of the map around a step or a nested map. Scopes alternate: the base of a step's scope
+/// holds its item, and the base of the item's scope is the scope of the map.
+fn enclosing_map(scope: &Scope) -> Option<&Arc<Scope>> {
+    let item_scope = scope.base.as_ref()?;
+    item_scope.base.as_ref()
 }
 
 /// The parameters of a trial's item, and those that its steps wrote.
@@ -161,10 +166,7 @@ pub fn lists(scope: &Scope, maps: &[MapNames]) -> Parameters {
                 lists.entry(name.clone()).or_insert_with(|| list.clone());
             }
         }
-        map = map_scope
-            .base
-            .as_ref()
-            .and_then(|item| item.base.as_deref());
+        map = enclosing_map(map_scope).map(Arc::as_ref);
     }
     lists
 }
@@ -184,26 +186,25 @@ pub fn items_identity(scope: &Scope, maps: &[MapNames]) -> Option<String> {
 /// The items as a JSON object, outermost first. If two maps use one name, the inner one counts.
 fn items_object(scope: &Scope, maps: &[MapNames], convert: fn(&Value) -> Value) -> Option<String> {
     let mut items: Vec<(&str, Value)> = Vec::new();
-    // The base of a frame holds its item; the scope of the map lies one level below.
-    let mut frame = scope.base.as_deref();
+    // The scope of the step, and then the scope of each map around it.
+    let mut inner = Some(scope);
     for names in maps.iter().rev() {
-        let item_scope = frame?;
+        let inner_scope = inner?;
+        let item_scope = inner_scope.base.as_ref()?;
         for name in names.items.iter().rev() {
             if !items.iter().any(|(known, _)| **known == **name) {
-                items.push((name, convert(item_scope.overlay.get(name)?.1)));
+                let (_, item) = item_scope.overlay.get(name)?;
+                items.push((name, convert(item)));
             }
         }
-        frame = item_scope
-            .base
-            .as_deref()
-            .and_then(|enclosing| enclosing.base.as_deref());
+        inner = enclosing_map(inner_scope).map(Arc::as_ref);
     }
 
     items.reverse();
-    let items = items
+    let items: Vec<String> = items
         .iter()
-        .map(|(name, value)| format!("{}: {}", Value::text(name).raw_json(), value.raw_json()));
-    let items: Vec<String> = items.collect();
+        .map(|(name, value)| format!("{}: {}", Value::text(name).raw_json(), value.raw_json()))
+        .collect();
     (!items.is_empty()).then(|| format!("{{{}}}", items.join(", ")))
 }
 
@@ -237,13 +238,12 @@ pub fn add_variables(
 }
 
 fn variables_size(name: &str, json: &str, bare: Option<&str>) -> usize {
-    let prefixed_size = |prefix: &str| prefix.len() + name.len() + 2 + json.len();
-    let plain = bare.map_or(0, |bare| name.len() + 2 + bare.len());
-    PREFIXES
+    let prefixed: usize = PREFIXES
         .iter()
-        .map(|prefix| prefixed_size(prefix))
-        .sum::<usize>()
-        + plain
+        .map(|prefix| prefix.len() + name.len() + 2 + json.len())
+        .sum();
+    let plain = bare.map_or(0, |bare| name.len() + 2 + bare.len());
+    prefixed + plain
 }
 
 /// Whether a shell accepts the name as a variable, and no program depends on it.

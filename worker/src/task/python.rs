@@ -140,7 +140,7 @@ pub struct PythonSdk {
     library: PathBuf,
     /// The worker's own directory for Python.
     own_dir: PathBuf,
-    /// The part of it that steps can write.
+    /// The part of `own_dir` that steps can write.
     preload_dir: PathBuf,
     /// The virtual environment in which the worker was started.
     virtual_env: Option<PathBuf>,
@@ -198,7 +198,7 @@ fn install_library(parent: &Path) -> io::Result<PathBuf> {
     fs::canonicalize(library)
 }
 
-/// The length also finds a file that a power failure has truncated.
+/// Writes a file unless it exists with the right length. A power failure may have truncated it.
 fn write_missing(path: &Path, text: &str) -> io::Result<()> {
     if path
         .metadata()
@@ -206,7 +206,9 @@ fn write_missing(path: &Path, text: &str) -> io::Result<()> {
     {
         return Ok(());
     }
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if let Some(parent) = path.parent() {
+        fs::create_dir_all(parent)?;
+    }
     AtomicFile::write(path, text.as_bytes(), Durability::None).map(drop)
 }
 
@@ -227,12 +229,13 @@ impl PythonSdk {
             user.chown_tree(&preload_dir)?;
         }
 
-        let library = shared.and_then(|dir| install_library(dir).ok());
-        let library = library.map_or_else(|| install_library(&own_dir), Ok)?;
-        let is_virtual_env = |(name, _): &&(OsString, OsString)| name == VIRTUAL_ENV;
+        let library = match shared.map(install_library) {
+            Some(Ok(library)) => library,
+            Some(Err(_)) | None => install_library(&own_dir)?,
+        };
         let virtual_env = inherited
             .iter()
-            .find(is_virtual_env)
+            .find(|(name, _)| name == VIRTUAL_ENV)
             .map(|(_, path)| PathBuf::from(path));
         let environments = virtual_environment::cache_dir(inherited, root);
         Ok(PythonSdk {
@@ -274,7 +277,7 @@ impl PythonSdk {
         &self.library
     }
 
-    /// The virtual environment of a task that runs in place. That of any other comes with its
+    /// The virtual environment of a task that runs in place. Other tasks get theirs from their
     /// workspace.
     pub fn environment(&self, task: &Task) -> ResolvedEnvironment {
         VirtualEnvironment::for_task(task, &self.in_place, false, &self.environments)
@@ -345,8 +348,10 @@ impl PythonSdk {
         let program = self.library.join("dagmar/runtime/main.py");
         let mut is_valid = argv.push(interpreter.as_os_str().as_bytes())
             && argv.push(program.as_os_str().as_bytes())
-            && argv.push(mode.as_bytes())
-            && arguments.iter().all(|word| argv.push(word.as_bytes()));
+            && argv.push(mode.as_bytes());
+        for word in arguments {
+            is_valid &= argv.push(word.as_bytes());
+        }
         for declared in &task.returns {
             let kind = match (declared.kind, declared.declared_type) {
                 (_, ParameterKind::File | ParameterKind::Dir) => "path",

@@ -17,8 +17,8 @@ pub fn resident_function(task: &Task) -> Option<&PythonFunction> {
     let Function::Process(TaskCommand::Python(function)) = &task.function else {
         return None;
     };
-    let is_possible = || runs_directly(task) && !task.guarantees.exclusive;
-    (function.is_resident && is_possible()).then_some(function)
+    let is_possible = runs_directly(task) && !task.guarantees.exclusive;
+    (function.is_resident && is_possible).then_some(function)
 }
 
 /// The arguments that a resident process loads once: those of the constructor, a function that is

@@ -35,8 +35,13 @@ type Variables = [(OsString, OsString)];
 #[derive(Default)]
 pub struct SecretCaches {
     host: Arc<HostSecrets>,
-    caches: Mutex<HashMap<SecretCacheKey, (Instant, Arc<SecretCache>)>>,
+    caches: Mutex<HashMap<SecretCacheKey, UsedCache>>,
     masks: Mutex<MaskCache>,
+}
+
+struct UsedCache {
+    cache: Arc<SecretCache>,
+    last_used: Instant,
 }
 
 /// Everything about a trial that a command can see. Variables are the same for all trials of a
@@ -62,45 +67,33 @@ impl SecretCaches {
 
     /// The cache that is valid for this trial.
     pub fn for_trial(&self, start: &StartTrial) -> Arc<SecretCache> {
-        let new = || {
-            Arc::new(SecretCache {
-                host: self.host.clone(),
-                ..SecretCache::default()
-            })
-        };
-
-        if !start
-            .task
-            .secrets
-            .all()
-            .any(|(source, _)| source.is_external())
-        {
-            return new();
+        let secrets = &start.task.secrets;
+        if !secrets.all().any(|(source, _)| source.is_external()) {
+            return self.new_cache();
         }
 
         let key = SecretCacheKey::of(start);
         let mut caches = lock(&self.caches);
-        if caches.len() >= CACHES_MAX
-            && !caches.contains_key(&key)
-            && let Some(oldest) = caches.values().map(|(last_used, _)| *last_used).min()
-        {
-            caches.retain(|_, (last_used, _)| *last_used > oldest);
+        if caches.len() >= CACHES_MAX && !caches.contains_key(&key) {
+            evict_oldest(&mut caches);
+        }
+        while total_bytes(&caches) > CACHED_SECRETS_BYTES_MAX {
+            evict_oldest(&mut caches);
         }
 
-        while caches
-            .values()
-            .map(|(_, cache)| cache.bytes())
-            .sum::<usize>()
-            > CACHED_SECRETS_BYTES_MAX
-            && let Some(oldest) = caches.values().map(|(last_used, _)| *last_used).min()
-        {
-            caches.retain(|_, (last_used, _)| *last_used > oldest);
-        }
+        let used = caches.entry(key).or_insert_with(|| UsedCache {
+            cache: self.new_cache(),
+            last_used: Instant::now(),
+        });
+        used.last_used = Instant::now();
+        used.cache.clone()
+    }
 
-        let (last_used, secret_cache) =
-            caches.entry(key).or_insert_with(|| (Instant::now(), new()));
-        *last_used = Instant::now();
-        secret_cache.clone()
+    fn new_cache(&self) -> Arc<SecretCache> {
+        Arc::new(SecretCache {
+            host: self.host.clone(),
+            ..SecretCache::default()
+        })
     }
 
     /// None if there is nothing to mask.
@@ -113,6 +106,16 @@ impl SecretCaches {
     }
 }
 
+fn total_bytes(caches: &HashMap<SecretCacheKey, UsedCache>) -> usize {
+    caches.values().map(|used| used.cache.bytes()).sum()
+}
+
+fn evict_oldest(caches: &mut HashMap<SecretCacheKey, UsedCache>) {
+    if let Some(oldest) = caches.values().map(|used| used.last_used).min() {
+        caches.retain(|_, used| used.last_used > oldest);
+    }
+}
+
 impl SecretCacheKey {
     fn of(start: &StartTrial) -> SecretCacheKey {
         let code = match start.code_snapshot {
@@ -120,13 +123,13 @@ impl SecretCacheKey {
             Some(code) if start.task.keep.is_empty() => code,
             _ => return SecretCacheKey::Run(start.name.run),
         };
-        let patterns = start
+        let patterns: Vec<PathPattern> = start
             .task
             .catalog
             .get
             .iter()
-            .filter_map(|text| PathPattern::new(text).ok());
-        let patterns: Vec<PathPattern> = patterns.collect();
+            .filter_map(|text| PathPattern::new(text).ok())
+            .collect();
         let is_input =
             |artifact: &Artifact| patterns.iter().any(|pattern| artifact.may_match(pattern));
         let working_dir = start
@@ -135,9 +138,12 @@ impl SecretCacheKey {
             .working_dir
             .as_deref()
             .unwrap_or_default();
-        let artifacts = start.scope.artifacts().into_iter().filter(is_input);
-        let artifacts =
-            artifacts.map(|file| (format!("{working_dir}/{}", file.path()), file.hash()));
+        let artifacts = start
+            .scope
+            .artifacts()
+            .into_iter()
+            .filter(is_input)
+            .map(|file| (format!("{working_dir}/{}", file.path()), file.hash()));
         SecretCacheKey::Workspace {
             code,
             artifacts: artifacts.collect(),
@@ -221,11 +227,10 @@ impl SecretCache {
         let cached_secrets = lock(&self.by_source);
         let required = &task.secrets.names;
         let mut to_fetch: BTreeMap<_, Vec<&str>> = BTreeMap::new();
-        for (source, name) in task
-            .secrets
-            .all()
-            .filter(|(source, _)| source.is_external())
-        {
+        for (source, name) in task.secrets.all() {
+            if !source.is_external() {
+                continue;
+            }
             let is_optional = *source != task.secrets.source || !required.contains(name);
             let cached = cached_secrets
                 .get(source)

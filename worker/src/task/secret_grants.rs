@@ -43,10 +43,8 @@ fn labels_of<'a>(
 ) -> Vec<(String, String)> {
     let mut merged = BTreeMap::new();
     for Granted { namespaces, value } in grants {
-        match (
-            merged.entry(value).or_insert_with(|| namespaces.clone()),
-            namespaces,
-        ) {
+        let granted = merged.entry(value).or_insert_with(|| namespaces.clone());
+        match (granted, namespaces) {
             (NamespaceSet::Only(all), NamespaceSet::Only(more)) => all.extend(more.clone()),
             (all, _) => *all = NamespaceSet::All,
         }
@@ -61,15 +59,17 @@ fn labels_of<'a>(
 impl SecretGrants {
     /// The labels of the secrets that exist.
     pub fn labels(&self) -> Vec<(String, String)> {
-        let variables = self.secret.iter().filter(|Granted { value: name, .. }| {
-            let is_set = variable(name).is_some();
-            if !is_set {
+        let mut variables = Vec::new();
+        for grant in &self.secret {
+            let name = &grant.value;
+            if variable(name).is_some() {
+                variables.push(grant);
+            } else {
                 tracing::warn!(
                     "`--secret {name}`: the variable is not set in the worker's environment"
                 );
             }
-            is_set
-        });
+        }
         let files = Vec::from_iter(
             file_names()
                 .take(FILES_MAX)
@@ -120,8 +120,7 @@ impl HostSecrets {
             .grants
             .secret
             .iter()
-            .filter_map(|grant| grant.to(&self.namespace));
-        let names = names
+            .filter_map(|grant| grant.to(&self.namespace))
             .map(String::as_str)
             .chain([SYSTEMD_CREDENTIALS_VARIABLE]);
         names.filter_map(variable).collect()

@@ -94,6 +94,22 @@ impl TaskSecrets {
         }
     }
 
+    /// Masks a secret that the step does not require, and returns its value if it has a usable one.
+    fn mask_optional(
+        &mut self,
+        source: &OpenSource<'_>,
+        name: &str,
+    ) -> Result<Option<Vec<u8>>, SecretError> {
+        let Some(value) = source.find(name) else {
+            return Ok(None);
+        };
+        match self.mask(&value) {
+            Ok(()) => Ok(Some(value)),
+            Err(BadSecret::HasNul) => Ok(None),
+            Err(bad @ BadSecret::TooLarge) => Err(bad.named(name)),
+        }
+    }
+
     /// Adds a value to be masked, and what programs read out of it.
     fn mask(&mut self, value: &[u8]) -> Result<(), BadSecret> {
         self.bytes += value.len();
@@ -147,30 +163,21 @@ pub fn look_up(
         resolved.variables.push((name.clone(), value));
     }
 
-    // The step can do without the others. It must not run with one unmasked, though.
-    let mut mask_optional = |source: &OpenSource<'_>, name: &String| {
-        let Some(value) = source.find(name) else {
-            return Ok(None);
-        };
-        match resolved.mask(&value) {
-            Ok(()) => Ok(Some((name.clone(), value))),
-            Err(BadSecret::HasNul) => Ok(None),
-            Err(bad @ BadSecret::TooLarge) => Err(bad.named(name)),
-        }
-    };
-
+    // The other secrets may be missing, but the step must not run with any of them unmasked.
     let mut on_demand = Vec::new();
     for name in &secrets.on_demand {
-        on_demand.extend(mask_optional(&source, name)?);
+        if let Some(value) = resolved.mask_optional(&source, name)? {
+            on_demand.push((name.clone(), value));
+        }
     }
     for name in &secrets.masked {
-        mask_optional(&source, name)?;
+        resolved.mask_optional(&source, name)?;
     }
 
     for (other, names) in &secrets.other_sources {
         let source = OpenSource::open(other, environment, secret_cache, roots);
         for name in names {
-            mask_optional(&source, name)?;
+            resolved.mask_optional(&source, name)?;
         }
     }
     resolved.variables.append(&mut on_demand);
@@ -232,9 +239,9 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
 pub fn mask_value(masks: &Masks, output: &mut OutputValue) {
     let masked = masks.mask_str(output.value.raw_json());
     if masked != output.value.raw_json() {
-        // A number that is a secret is no number any more.
+        // A masked number is not valid JSON, so the value becomes text.
         let masked = Value::parse(&masked).unwrap_or_else(|_| Value::text(&masked));
-        // The pickle beside a view has the secret too.
+        // Keep only the views of objects, because their pickles contain the secret too.
         output.value = python_objects::with_views(&masked);
     }
 }
@@ -284,8 +291,9 @@ impl<'a> OpenSource<'a> {
                 suffix,
             },
             SecretSource::Dotenv { file } => {
-                let text = untrusted_files::read(&path(file), OUTPUT_BYTES_MAX).ok();
-                let text = text.and_then(|text| String::from_utf8(text).ok());
+                let text = untrusted_files::read(&path(file), OUTPUT_BYTES_MAX)
+                    .ok()
+                    .and_then(|text| String::from_utf8(text).ok());
                 let lookup_env = |name: &str| Some(variable(variables, name)?.to_str()?.to_owned());
                 OpenSource::Dotenv(file, text.map(|text| dotenv::parse(&text, &lookup_env)))
             }
@@ -366,8 +374,8 @@ impl<'a> OpenSource<'a> {
     }
 }
 
-/// The reason why a file with secrets is missing. Workers have copies of the project, in which
-/// such a file is not.
+/// The reason why a file with secrets is missing. Workers have copies of the project, which lack
+/// untracked secret files.
 fn missing_file_reason(path: &str) -> String {
     if Path::new(path).is_absolute() {
         return format!("cannot read `{path}`; on a cluster, each worker needs this file");

@@ -71,11 +71,10 @@ impl ThreadCounts {
 
     fn add(&self, cpus: u32, entries: &mut PackedStrings) {
         let count = self.openmp.unwrap_or(cpus).to_string();
-        for name in VARIABLES
-            .into_iter()
-            .filter(|name| !self.chosen.contains(name))
-        {
-            entries.push_entry(name, count.as_bytes());
+        for name in VARIABLES {
+            if !self.chosen.contains(&name) {
+                entries.push_entry(name, count.as_bytes());
+            }
         }
         let defaults: Vec<&str> = [&*count].into_iter().chain(self.chosen.clone()).collect();
         entries.push_entry(DEFAULTS, defaults.join(",").as_bytes());

@@ -103,8 +103,8 @@ pub fn declared_by(task: &Task) -> BTreeSet<String> {
 /// In the launcher of a step: the variables that belong to the step and not to its host. These are
 /// the `declared` ones, its parameters, and ours.
 pub fn of_step(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, String)> {
-    let parameters = env::var_os("DAGMAR_PARAMETERS").and_then(|path| fs::read(path).ok());
-    let parameters: Map<String, Json> = parameters
+    let parameters: Map<String, Json> = env::var_os("DAGMAR_PARAMETERS")
+        .and_then(|path| fs::read(path).ok())
         .and_then(|text| serde_json::from_slice(&text).ok())
         .unwrap_or_default();
     let variables = env::vars_os()

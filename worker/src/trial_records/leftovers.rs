@@ -38,9 +38,9 @@ impl Leftovers {
         match fs::read(path) {
             Ok(bytes) => {
                 let (leftovers, intact) = Leftovers::replay_all(&bytes, &boot_id()?)?;
-                intact.map_or(Ok(()), |(file_mark, length)| {
-                    watermark::check(path, &file_mark, length)
-                })?;
+                if let Some((file_mark, length)) = intact {
+                    watermark::check(path, &file_mark, length)?;
+                }
                 Ok(leftovers)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Leftovers::default()),
@@ -160,14 +160,15 @@ pub(super) fn kill_groups<'a>(processes: impl Iterator<Item = &'a RecordedProces
         procfs::kill(stat.pid);
     }
 
-    let is_alive = |original: &ProcessStat| {
-        let now = procfs::stat(original.pid);
-        now.is_some_and(|now| now.start_ticks == original.start_ticks && !now.zombie)
-    };
     while killed.iter().any(is_alive) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(2));
     }
     killed.len()
+}
+
+fn is_alive(original: &ProcessStat) -> bool {
+    let now = procfs::stat(original.pid);
+    now.is_some_and(|now| now.start_ticks == original.start_ticks && !now.zombie)
 }
 
 /// The members of a recorded process's group. Empty if the process is gone or its pid was reused,
@@ -182,7 +183,8 @@ fn group_of(process: &RecordedProcess) -> Vec<ProcessStat> {
         return Vec::new();
     }
 
-    // The supervisor has reported this pid, and steps can take over a process of their own user.
+    // The pid is not trusted: the supervisor has reported it, and steps can take over the
+    // supervisor, which runs as their user.
     if !run_as::may_own_process(process.pid) {
         return Vec::new();
     }

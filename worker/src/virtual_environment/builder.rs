@@ -1,6 +1,6 @@
 //! The builder: creates a virtual environment and installs its packages, with uv or with pip.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
@@ -166,14 +166,13 @@ impl Builder<'_> {
 
         let mut pip = self.installer();
         let omits_dependencies = environment.is_locked && environment.format.is_none();
-        pip.args(omits_dependencies.then_some("--no-deps"))
-            .args(&environment.packages);
-        pip.args(
-            environment
-                .file
-                .iter()
-                .flat_map(|file| [OsStr::new("-r"), file.as_os_str()]),
-        );
+        if omits_dependencies {
+            pip.arg("--no-deps");
+        }
+        pip.args(&environment.packages);
+        if let Some(file) = &environment.file {
+            pip.arg("-r").arg(file);
+        }
 
         // As constraints, the pinned versions leave indexes, URLs and paths to the requirements.
         if let Some(pin) = &environment.pin
@@ -195,29 +194,27 @@ impl Builder<'_> {
     }
 
     fn sync(&self, project: &Path) -> Result<(), BuildError> {
-        let uv = |arguments: &[&str]| {
-            let mut uv = command("uv", arguments);
-            uv.arg("--python")
-                .arg(self.environment.interpreter())
-                .current_dir(project);
-            uv.env("UV_PROJECT_ENVIRONMENT", &self.environment.dir)
-                .env_remove("UV_FROZEN");
-            uv
+        let mut sync = self.uv_command(project, &["sync", "--locked", "--all-packages"]);
+        let Err(failure) = run("install the packages", &mut sync) else {
+            return Ok(());
         };
-        run(
-            "install the packages",
-            &mut uv(&["sync", "--locked", "--all-packages"]),
-        )
-        .map_err(|failure| {
-            let is_current = uv(&["lock", "--check"])
-                .output()
-                .is_ok_and(|output| output.status.success());
-            if is_current {
-                failure
-            } else {
-                BuildError::StaleUvLock
-            }
-        })
+
+        let check = self.uv_command(project, &["lock", "--check"]).output();
+        if check.is_ok_and(|output| output.status.success()) {
+            Err(failure)
+        } else {
+            Err(BuildError::StaleUvLock)
+        }
+    }
+
+    fn uv_command(&self, project: &Path, arguments: &[&str]) -> Command {
+        let mut uv = command("uv", arguments);
+        uv.arg("--python")
+            .arg(self.environment.interpreter())
+            .current_dir(project);
+        uv.env("UV_PROJECT_ENVIRONMENT", &self.environment.dir)
+            .env_remove("UV_FROZEN");
+        uv
     }
 
     /// Replaces the links of `-e`, and what was built from older sources: uv has a cache, and

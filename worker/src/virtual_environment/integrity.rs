@@ -21,17 +21,16 @@ pub type PackageHashes = BTreeMap<String, String>;
 
 /// Covers the names and sizes of the files at the top of each package, and the installer's record.
 pub fn hashes(environment: &Path) -> PackageHashes {
-    let packages = site_dirs(environment)
-        .into_iter()
-        .flat_map(|dir| entries(&dir));
-    let packages = packages
-        .filter(|path| !path.ends_with("__pycache__"))
-        .map(|package| {
-            let files = entries(&package).into_iter().chain([package.clone()]);
-            let lines: String = files.filter_map(|file| describe(&file)).collect();
-            (name_of(&package), Digest::of(lines.as_bytes()).to_string())
-        });
-    packages.collect()
+    let mut hashes = PackageHashes::new();
+    for package in site_dirs(environment).iter().flat_map(|dir| entries(dir)) {
+        if package.ends_with("__pycache__") {
+            continue;
+        }
+        let files = entries(&package).into_iter().chain([package.clone()]);
+        let lines: String = files.filter_map(|file| describe(&file)).collect();
+        hashes.insert(name_of(&package), Digest::of(lines.as_bytes()).to_string());
+    }
+    hashes
 }
 
 fn describe(file: &Path) -> Option<String> {
@@ -39,12 +38,14 @@ fn describe(file: &Path) -> Option<String> {
         .ok()
         .filter(|metadata| !metadata.is_dir())?
         .len();
-    let record = file
-        .ends_with(RECORD)
-        .then(|| untrusted_files::open(file).ok())
-        .flatten();
-    let record = record.and_then(|record| hash(record.take(RECORD_BYTES_MAX)).ok());
-    let record = record.map(|hash| hash.to_string()).unwrap_or_default();
+    let record = if file.ends_with(RECORD)
+        && let Ok(opened) = untrusted_files::open(file)
+        && let Ok(digest) = hash(opened.take(RECORD_BYTES_MAX))
+    {
+        digest.to_string()
+    } else {
+        String::new()
+    };
     Some(format!("{} {size} {record}\n", name_of(file)))
 }
 

@@ -47,13 +47,14 @@ impl LocalPackage {
         let editable = ["--editable", "-e"]
             .iter()
             .find_map(|flag| line.strip_prefix(flag));
-        let name = editable.unwrap_or(line);
-        let name = name.split_once(" @").map_or(name, |(_, location)| location);
-        let name = name
+        let requirement = editable.unwrap_or(line);
+        let location = requirement
+            .split_once(" @")
+            .map_or(requirement, |(_, location)| location);
+        let name = location
             .split('[')
             .next()?
-            .trim_matches([' ', '=', '"', '\'', '\\']);
-        let name = name
+            .trim_matches([' ', '=', '"', '\'', '\\'])
             .trim_start_matches("file://")
             .trim_start_matches("file:");
         let path = project.join(name);
@@ -91,7 +92,7 @@ fn hash_sources(dir: &Path, is_in_package: bool) -> io::Result<String> {
         let path = entry.path();
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_build_output =
-            name == "__pycache__" || !is_in_package && BUILD_DIRS.contains(&&*name);
+            name == "__pycache__" || (!is_in_package && BUILD_DIRS.contains(&&*name));
         if name.starts_with('.') || is_build_output {
             continue;
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::graph::{Function, Task, TaskCommand};
@@ -10,6 +10,7 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::StartTrial;
 use dagmar_common::time::WallTime;
 use dagmar_supervisor::clock;
+use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::{ExitCause, ListedTask, Request, RequestBatch};
 use tracing::{info, warn};
 
@@ -222,20 +223,7 @@ pub(in crate::executor) fn restore_running(
     let base = workspace
         .as_ref()
         .map_or(&*config.directory, Workspace::path);
-    let secrets = |start: &StartTrial| {
-        let secret_cache = config.secret_caches.for_trial(start);
-        let environment = config.secret_variables();
-        secret_cache.fetch_missing(&start.task, base, &environment);
-        let roots = [base, &config.directory];
-        let task_secrets = secrets::look_up(&start.task, &environment, &secret_cache, roots);
-        let mut task_secrets = task_secrets.unwrap_or_default();
-        let current = config.secret_caches.masks(&task_secrets).ok().flatten();
-        let Some(pid) = pid else { return current };
-        task_secrets.add_from_process(&start.task, pid);
-        config.secret_caches.masks(&task_secrets).unwrap_or(current)
-    };
-
-    let masks = start.and_then(secrets);
+    let masks = start.and_then(|start| restore_masks(config, start, base, pid));
     let collects_exports = exported_variables::exports_path(&output).exists();
     let attempt = config
         .attempts
@@ -262,8 +250,9 @@ pub(in crate::executor) fn restore_running(
         started_at: None,
         files: None,
         disk_fault: None,
-        task_and_dir: start
-            .map(|start| (start.task.clone(), task_directory(&start.task, base)))
+        task: start.map(|start| start.task.clone()).unwrap_or_default(),
+        directory: start
+            .map(|start| task_directory(&start.task, base))
             .unwrap_or_default(),
         publishes: start.is_some_and(|start| {
             !start.task.catalog.put.is_empty()
@@ -279,6 +268,25 @@ pub(in crate::executor) fn restore_running(
             .zip(start)
             .and_then(|(homes, start)| homes.acquire(start.name.run).ok()),
     }
+}
+
+/// The masks for the current secrets of a trial, and for the values with which its process started.
+fn restore_masks(
+    config: &ExecutorConfig,
+    start: &StartTrial,
+    base: &Path,
+    pid: Option<u32>,
+) -> Option<Masks> {
+    let secret_cache = config.secret_caches.for_trial(start);
+    let environment = config.secret_variables();
+    secret_cache.fetch_missing(&start.task, base, &environment);
+    let roots = [base, &config.directory];
+    let mut task_secrets =
+        secrets::look_up(&start.task, &environment, &secret_cache, roots).unwrap_or_default();
+    let current = config.secret_caches.masks(&task_secrets).ok().flatten();
+    let Some(pid) = pid else { return current };
+    task_secrets.add_from_process(&start.task, pid);
+    config.secret_caches.masks(&task_secrets).unwrap_or(current)
 }
 
 /// The name of the program for messages.

@@ -26,7 +26,7 @@ impl TrialRunner {
     /// [`end_resident_trial`](Self::end_resident_trial) returns it.
     pub fn admit(&self, start: StartTrial, stages: &Stages) -> Option<Admitted> {
         let task = start.task.clone();
-        // A debugger's terminal belongs to one attempt.
+        // A debugger's terminal belongs to one attempt, so its process cannot be shared.
         if let Some(function) = resident_function(&task)
             && self.terminal.is_none()
         {
@@ -65,7 +65,7 @@ impl TrialRunner {
         self.residents().idle_amounts()
     }
 
-    /// Ends such processes until they hold no more than this of a resource.
+    /// Ends idle resident processes until they hold no more than this of a resource.
     pub fn shrink_idle(&self, resource: &str, amount_max: u64) {
         let mut residents = self.residents();
         while residents
@@ -88,15 +88,8 @@ impl TrialRunner {
     }
 
     pub fn running_task(&self, fence: Fence) -> Option<Arc<Task>> {
-        Some(
-            self.shared
-                .trials()
-                .running
-                .get(&fence)?
-                .task_and_dir
-                .0
-                .clone(),
-        )
+        let trials = self.shared.trials();
+        Some(trials.running.get(&fence)?.task.clone())
     }
 
     /// Frees the resources of a trial, which idle resident processes may hold, and allocates its
@@ -112,8 +105,8 @@ impl TrialRunner {
         let running = trials
             .running
             .iter()
-            .map(|(fence, trial)| (*fence, &*trial.task_and_dir.0));
-        residents.make_room((fence, task), running);
+            .map(|(fence, trial)| (*fence, &*trial.task));
+        residents.make_room(fence, task, running);
         trials.release_process_sets(residents.take_released());
         match residents.process_set_of(fence) {
             Some(process_set) => trials

@@ -44,13 +44,13 @@ impl Worker {
         let (start, function) = trial(fence, path, amounts);
         self.residents
             .admit(start, &self.stages, &function)
-            .map(|(_, files)| files.process_set)
+            .map(|assignment| assignment.files.process_set)
     }
 
     /// The fence and the set of the trial that is next.
     fn end(&mut self, fence: u64) -> Option<(u64, u64)> {
         let next = self.residents.end(Fence(fence), &self.stages);
-        next.map(|(start, files)| (start.fence.0, files.process_set))
+        next.map(|Assignment { start, files }| (start.fence.0, files.process_set))
     }
 
     /// Runs a trial to its end, and returns its set.
@@ -90,7 +90,7 @@ fn only_idle_sets_that_are_in_the_way_make_room() {
     for expected in [vec![oldest], Vec::new()] {
         worker
             .residents
-            .make_room((fresh.fence, &fresh.task), std::iter::empty());
+            .make_room(fresh.fence, &fresh.task, std::iter::empty());
         assert_eq!(worker.released(), expected);
     }
 }

@@ -65,9 +65,10 @@ impl MountedFiles {
                 let (state, Some(metadata)) = hashes.state(entry.path())? else {
                     continue;
                 };
-                let stamp = (metadata.ino(), metadata.mtime(), metadata.mtime_nsec());
                 let mode = (metadata.mode() & 0o777) as u16;
-                let stamp = metadata.is_file().then_some(stamp);
+                let stamp = metadata
+                    .is_file()
+                    .then(|| (metadata.ino(), metadata.mtime(), metadata.mtime_nsec()));
                 let path = TracedPath::within(project, entry.path());
                 files.insert(path, ScannedFile { state, mode, stamp });
             }
@@ -113,11 +114,10 @@ impl MountedFiles {
             if let Some((parent, name)) = split(path, is_directory) {
                 let listing = listings.entry(parent).or_default();
                 if is_output {
-                    &mut listing.ignored
+                    listing.ignored.push(name);
                 } else {
-                    &mut listing.names
+                    listing.names.push(name);
                 }
-                .push(name);
             }
 
             if is_directory {
@@ -137,12 +137,10 @@ impl MountedFiles {
             }
         }
 
-        for (parent, name) in self
-            .hidden
-            .iter()
-            .filter_map(|(path, is_dir)| split(path, *is_dir))
-        {
-            listings.entry(parent).or_default().ignored.push(name);
+        for (path, is_dir) in &self.hidden {
+            if let Some((parent, name)) = split(path, *is_dir) {
+                listings.entry(parent).or_default().ignored.push(name);
+            }
         }
 
         for (path, mut listing) in listings {

@@ -86,7 +86,7 @@ impl<'a> SecretFiles<'a> {
         };
         if let FileState::File { hash, size, .. } = *state
             && (self.contains(path, is_written || size <= limit)
-                || !is_written && self.is_ignored_with_password(path))
+                || (!is_written && self.is_ignored_with_password(path)))
         {
             *state = FileState::Credential(self.trial.salt.hash(&hash.0));
         }
@@ -111,17 +111,21 @@ impl<'a> SecretFiles<'a> {
 
         let relative = path.as_path().strip_prefix("/").unwrap_or(path.as_path());
         let location = root.join(relative);
-        let has_secret = |masks: &Masks| {
-            untrusted_files::open(&location)
-                .and_then(|file| masks.occur_in(file))
-                .unwrap_or(true)
-        };
-
-        self.sources
+        let is_source = self
+            .sources
             .iter()
-            .any(|source| location.starts_with(source))
-            || run_as::impersonate(|| is_credential(root, relative))
-            || searches_content && self.masks.is_some_and(has_secret)
+            .any(|source| location.starts_with(source));
+        if is_source || run_as::impersonate(|| is_credential(root, relative)) {
+            return true;
+        }
+
+        match self.masks {
+            // A file that cannot be searched counts as secret.
+            Some(masks) if searches_content => untrusted_files::open(&location)
+                .and_then(|file| masks.occur_in(file))
+                .unwrap_or(true),
+            _ => false,
+        }
     }
 }
 
@@ -139,17 +143,15 @@ impl<'a> Installations<'a> {
             .ancestors()
             .skip(1)
             .filter(|ancestor| *ancestor != Path::new(""));
-        path.is_in_project()
-            && directories.any(|directory| {
-                let is_environment = || {
-                    let has = |name| self.project.join(directory).join(name).exists();
-                    has("pyvenv.cfg") || has("conda-meta")
-                };
-                *self
-                    .by_directory
-                    .entry(directory.to_owned())
-                    .or_insert_with(is_environment)
-            })
+        path.is_in_project() && directories.any(|directory| self.is_environment(directory))
+    }
+
+    fn is_environment(&mut self, directory: &Path) -> bool {
+        let entry = self.by_directory.entry(directory.to_owned());
+        *entry.or_insert_with(|| {
+            let location = self.project.join(directory);
+            location.join("pyvenv.cfg").exists() || location.join("conda-meta").exists()
+        })
     }
 }
 
@@ -186,14 +188,14 @@ impl Trial<'_> {
     }
 
     /// Stores the small project files that the step read, and that neither the snapshot nor an
-    /// earlier step provides. `inputs` are those that it does not share.
+    /// earlier step provides. `inputs` excludes the shared inputs.
     pub fn store_inputs(
         &self,
         writer: &mut OutputWriter<'_>,
         inputs: &[Input],
         secret_files: &SecretFiles<'_>,
     ) -> Result<Option<Digest>, Error> {
-        // A workspace has no other files.
+        // A workspace has only the snapshot and artifacts, which are stored already.
         if !self.is_in_place() {
             return Ok(None);
         }
@@ -215,7 +217,7 @@ impl Trial<'_> {
                 || lock(&self.run.written).contains(path)
                 || installations.contains(path)
                 || is_private_state(path.as_path())
-                || matches!(observed, Observation::Module(_)) && secret_files.contains(path, true)
+                || (matches!(observed, Observation::Module(_)) && secret_files.contains(path, true))
             {
                 continue;
             }
@@ -226,12 +228,12 @@ impl Trial<'_> {
         if files.is_empty() {
             return Ok(None);
         }
-        let artifacts = tree::overlay(
+        let artifact_tree = tree::overlay(
             self.workspaces,
             &self.start.scope.artifacts(),
             Path::new(""),
         )?;
-        let artifacts: HashSet<(&Path, Digest)> = artifacts
+        let artifacts: HashSet<(&Path, Digest)> = artifact_tree
             .files()
             .map(|(path, content)| (path, content.hash))
             .collect();
@@ -274,14 +276,14 @@ impl Trial<'_> {
         if files.is_empty() {
             return Ok(None);
         }
-        let known = |file: &TracedFile<'_>| {
-            published
-                .get(&file.hash)
-                .cloned()
-                .or_else(|| lock(&self.run.stored).get(&file.hash).cloned())
-        };
-
-        let known: Vec<FileContent> = files.iter().filter_map(known).collect();
+        let mut known = Vec::new();
+        for file in files {
+            if let Some(content) = published.get(&file.hash) {
+                known.push(content.clone());
+            } else if let Some(content) = lock(&self.run.stored).get(&file.hash) {
+                known.push(content.clone());
+            }
+        }
         let stored = writer.put_traced(self.project, files, &known, disposable)?;
         if self.is_in_place() {
             lock(&self.run.stored).extend(

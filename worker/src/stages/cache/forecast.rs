@@ -36,7 +36,7 @@ pub struct CacheForecaster {
 impl CacheForecaster {
     /// For steps that this process would start in `project`.
     pub fn new(project: &Path, blobs: &Path) -> CacheForecaster {
-        // No workspace is made.
+        // A forecast creates no workspace, so their directory need not exist.
         let workspaces = Workspaces::in_place(project, &blobs.with_file_name("workspaces"), blobs);
         let inherited = workspaces
             .environment
@@ -55,17 +55,13 @@ impl CacheForecaster {
     /// Executes the commands and plugins that provide the secrets of a trial. Not for a dry run.
     pub fn fetch_secrets(&self, start: &StartTrial) {
         let workspaces = &self.workspaces;
-        let environment = workspaces
-            .environment
-            .get()
-            .map(Vec::as_slice)
-            .unwrap_or_default();
+        let environment = workspaces.worker_variables();
         let secrets = workspaces.secret_caches.for_trial(start);
         secrets.fetch_missing(&start.task, &workspaces.root, environment);
     }
 
-    /// The variables and secrets that differ between a recorded key and that of a trial. A secret
-    /// that [`Self::fetch_secrets`] has not fetched counts as absent.
+    /// The variables and secrets that differ between a recorded key and the current key of a trial.
+    /// A secret that [`Self::fetch_secrets`] has not fetched counts as absent.
     pub fn changed_variables(
         &self,
         start: &StartTrial,

@@ -157,7 +157,8 @@ impl<'a> Trial<'a> {
     }
 
     pub fn fixed_key(&self) -> Result<Arc<FixedKey>, Error> {
-        // Copies of a project can differ in the files that hold secrets and requirements.
+        // The key is not memoized for copies of a project, which can differ in the files that hold
+        // secrets and requirements.
         if !self.is_in_place() || self.start.preceding_steps.is_some() {
             return self.compute_fixed_key().map(Arc::new);
         }
@@ -183,7 +184,7 @@ impl<'a> Trial<'a> {
             ..
         } = self;
 
-        // As the executor names it, since the identity of an environment can have its path.
+        // Use the same path as the executor, since it can be part of an environment's identity.
         let project = if self.is_in_place() {
             &workspaces.root
         } else {
@@ -191,11 +192,7 @@ impl<'a> Trial<'a> {
         };
 
         let task = &start.task;
-        let environment = workspaces
-            .environment
-            .get()
-            .map(Vec::as_slice)
-            .unwrap_or_default();
+        let environment = workspaces.worker_variables();
         let mut parts = definition(task);
         parts.insert(KeyPart::Project, Digest::of(start.project.as_bytes()));
 
@@ -286,13 +283,8 @@ impl<'a> Trial<'a> {
                     self.salt.hash(value.as_bytes()),
                 )
             });
-            let is_noise = |name: &str| {
-                SESSION_VARIABLES
-                    .iter()
-                    .any(|pattern| matches(pattern, name))
-            };
             hashed
-                .filter(|(name, _)| !variables::is_reserved(name) && !is_noise(name))
+                .filter(|(name, _)| !variables::is_reserved(name) && !is_session_variable(name))
                 .collect()
         })
     }
@@ -314,8 +306,7 @@ impl<'a> Trial<'a> {
             || is_container
             || observed.saw_all_values
             || has_read(Some(ParameterFile::Parameters));
-        let lists = parameters::map_scope(scope, &name.maps);
-        let lists = lists
+        let lists = parameters::map_scope(scope, &name.maps)
             .map(|map| parameters::lists(map, &name.maps))
             .unwrap_or_default();
 
@@ -342,8 +333,12 @@ impl<'a> Trial<'a> {
             .iter()
             .map(|name| KeyPart::Value((*name).into()))
             .collect();
-        parts.extend(sees_all.then_some(KeyPart::ValueNames));
-        parts.extend(is_container.then_some(KeyPart::Image));
+        if sees_all {
+            parts.push(KeyPart::ValueNames);
+        }
+        if is_container {
+            parts.push(KeyPart::Image);
+        }
         let announced = observed
             .artifacts
             .iter()
@@ -420,7 +415,8 @@ impl<'a> Trial<'a> {
             return Ok(*hash);
         }
 
-        // A function converts the same value only if it was written as text.
+        // The origin is hashed too, because a function converts a value only if it was written as
+        // text.
         let is_from_python = matches!(
             &self.start.task.function,
             Function::Process(TaskCommand::Python(function))
@@ -476,8 +472,8 @@ impl<'a> Trial<'a> {
             {
                 return None;
             }
-            let kind = Some(self.start.kinds.kind(name)).filter(|kind| *kind != ParameterKind::Any);
-            let hash = kind.map(|kind| Digest::of(kind.as_str().as_bytes()));
+            let kind = self.start.kinds.kind(name);
+            let hash = (kind != ParameterKind::Any).then(|| Digest::of(kind.as_str().as_bytes()));
             Some((KeyPart::Definition(format!("returns.{name}.type")), hash))
         })
     }
@@ -526,6 +522,12 @@ fn digest_of(json: &Json) -> Digest {
     Digest::of(json.to_string().as_bytes())
 }
 
+fn is_session_variable(name: &str) -> bool {
+    SESSION_VARIABLES
+        .iter()
+        .any(|pattern| matches(pattern, name))
+}
+
 fn is_ignored(task: &Task, variable: &str) -> bool {
     task.cache
         .iter()
@@ -545,13 +547,17 @@ pub(super) fn matches(pattern: &str, name: &str) -> bool {
         return pattern == name;
     };
     let (middle, last) = others.rsplit_once('*').unwrap_or(("", others));
-    let rest = name
+    let between = name
         .strip_prefix(first)
         .and_then(|rest| rest.strip_suffix(last));
-    rest.is_some_and(|rest| {
-        middle
-            .split('*')
-            .try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))
-            .is_some()
-    })
+    let Some(mut rest) = between else {
+        return false;
+    };
+    for part in middle.split('*') {
+        let Some((_, after)) = rest.split_once(part) else {
+            return false;
+        };
+        rest = after;
+    }
+    true
 }

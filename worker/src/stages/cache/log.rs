@@ -42,19 +42,12 @@ pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
         }
     });
     read.map_err(|error| Error::new(Code::Storage, error.to_string()))?;
-    for LogText {
-        stream,
-        at,
-        omitted_bytes,
-        bytes,
-    } in tail
-    {
-        let omitted_bytes = omitted_bytes + std::mem::take(&mut omitted);
+    for text in tail {
         body.push(LogText {
-            stream,
-            at,
-            omitted_bytes,
-            bytes: &bytes,
+            stream: text.stream,
+            at: text.at,
+            omitted_bytes: text.omitted_bytes + std::mem::take(&mut omitted),
+            bytes: &text.bytes,
         });
     }
 
@@ -72,7 +65,7 @@ pub fn load(store: &dyn BlobSource, blob: Digest) -> Result<Vec<u8>, Error> {
     })
 }
 
-/// Makes the output in a blob that of another attempt.
+/// Writes the output in a blob to the log of the attempt with this fence.
 pub fn replay(logs: &LogStore, fence: Fence, blob: &[u8]) -> Result<Option<LogRange>, Error> {
     let opened = chunk::open_first(blob);
     let (_, texts, _) =

@@ -32,7 +32,7 @@ use tracing::warn;
 
 use super::container::MountedFiles;
 use super::key::{FixedKey, Trial, returns_by_position};
-use super::memo::Fresh;
+use super::memo::{Fresh, Verdict};
 use super::view::StepView;
 use super::{insert_output, log};
 use crate::error_text::error_text;
@@ -71,6 +71,12 @@ pub enum Lookup {
     Miss(Box<Miss>),
 }
 
+/// The result of a lookup, after a hit has been restored.
+enum CacheDecision {
+    Reuse(Outcome),
+    Run(Box<Miss>),
+}
+
 /// Why a result is not valid.
 type Reasons = Vec<String>;
 
@@ -85,8 +91,8 @@ impl Workspaces {
         let found = Trial::new(self, start, project).and_then(|trial| trial.hit_or_miss());
         self.file_hashes().save();
         let miss = match found {
-            Ok(Ok(outcome)) => return Some(outcome),
-            Ok(Err(miss)) => *miss,
+            Ok(CacheDecision::Reuse(outcome)) => return Some(outcome),
+            Ok(CacheDecision::Run(miss)) => *miss,
             Err(error) => {
                 let reason = error_text("the cache lookup failed", &error);
                 warn!("{reason}");
@@ -102,7 +108,7 @@ impl Workspaces {
 }
 
 impl Trial<'_> {
-    fn hit_or_miss(&self) -> Result<Result<Outcome, Box<Miss>>, Error> {
+    fn hit_or_miss(&self) -> Result<CacheDecision, Error> {
         let StartTrial { task, reuse, .. } = self.start;
         let fixed = self.fixed_key()?;
         let view = StepView::of(self, None);
@@ -129,7 +135,7 @@ impl Trial<'_> {
             Lookup::Hit(hit) => {
                 let since = Some(hit.result.clone());
                 let reason = match self.repeat(*hit) {
-                    Ok(outcome) => return Ok(Ok(outcome)),
+                    Ok(outcome) => return Ok(CacheDecision::Reuse(outcome)),
                     Err(error) => error_text(NOT_RESTORED, &error),
                 };
                 Box::new(Miss {
@@ -146,7 +152,7 @@ impl Trial<'_> {
         {
             miss.mounted = Some(MountedFiles::scan(self));
         }
-        Ok(Err(miss))
+        Ok(CacheDecision::Run(miss))
     }
 
     /// The step's result from before a retry, if it is given the same now. Running it again would
@@ -169,13 +175,11 @@ impl Trial<'_> {
             return Ok(None);
         }
         self.check_allowed(&key)?;
-        let written = OnceCell::new();
-        let has_refused = &Cell::new(false);
         let held = HeldContents {
             trial: self,
             results: &results,
-            written,
-            has_refused,
+            written: OnceCell::new(),
+            has_refused: &Cell::new(false),
         };
         let restoration = self.plan_restoration(&trace, view, &held).ok();
         Ok(restoration.map(|restoration| Hit {
@@ -187,22 +191,13 @@ impl Trial<'_> {
 
     /// The trial's key, with the parts that a trace has selected.
     fn key_like(&self, fixed: &FixedKey, trace: &Trace) -> Result<StepKey, Error> {
-        let is_selected = |part: &&KeyPart| {
+        let selected = trace.key.parts.keys().filter(|part| {
             matches!(
                 part,
                 KeyPart::Value(_) | KeyPart::ValueNames | KeyPart::Artifacts(_) | KeyPart::Image
             )
-        };
-
-        let selector = Selector(
-            trace
-                .key
-                .parts
-                .keys()
-                .filter(is_selected)
-                .cloned()
-                .collect(),
-        );
+        });
+        let selector = Selector(selected.cloned().collect());
         let mut key = fixed.with(self.select(&selector, &[])?);
         let types = self.output_types(outputs_of(trace));
         key.parts
@@ -211,7 +206,7 @@ impl Trial<'_> {
         Ok(key)
     }
 
-    /// Changes nothing.
+    /// Searches for a valid result, without restoring it.
     pub fn look_up(&self, fixed: &FixedKey, view: &StepView<'_>) -> Result<Lookup, Error> {
         let mut closest: Option<(CachedResult, Reasons)> = None;
         let is_blocked = Cell::new(false);
@@ -241,14 +236,14 @@ impl Trial<'_> {
                             restoration,
                         })));
                     }
-                    Err(reasons)
-                        if closest
+                    Err(reasons) => {
+                        let is_closer = closest
                             .as_ref()
-                            .is_none_or(|closest| reasons.len() < closest.1.len()) =>
-                    {
-                        closest = Some((result.clone(), reasons));
+                            .is_none_or(|(_, fewest)| reasons.len() < fewest.len());
+                        if is_closer {
+                            closest = Some((result.clone(), reasons));
+                        }
                     }
-                    Err(_) => {}
                 }
             }
         }
@@ -301,11 +296,8 @@ impl Trial<'_> {
 
     /// The last result of the step at a path.
     pub fn latest(&self, path: &str) -> Result<Option<(CachedResult, Trace)>, Error> {
-        for result in self
-            .workspaces
-            .read_entry(self.history_entry(path))?
-            .results
-        {
+        let history = self.workspaces.read_entry(self.history_entry(path))?;
+        for result in history.results {
             if let Some(trace) = self.load(&result)? {
                 return Ok(Some((result, trace)));
             }
@@ -322,7 +314,7 @@ impl Trial<'_> {
     ) -> Result<Option<(CachedResult, Reasons)>, Error> {
         let path = &*self.start.name.path;
         let any_item = wildcard_path(&self.start.name.path);
-        // An index may have held another item, whereas a candidate is for this one.
+        // In a map, prefer the candidate: the last result at this index may be for another item.
         if has_candidate && any_item != path {
             return Ok(None);
         }
@@ -336,17 +328,15 @@ impl Trial<'_> {
         };
 
         let key = self.key_like(fixed, &trace)?;
-        // A parameter that is new or gone is named itself.
+        // Skip `ValueNames`, because an added or removed parameter is reported by its own name.
         let parts = trace
             .key
             .differences(&key)
             .filter(|part| **part != KeyPart::ValueNames);
         let mut reasons: Reasons = parts.map(|part| format!("{part} changed")).collect();
-        reasons.extend(
-            self.changed_files(&trace, view, &|_| false)
-                .err()
-                .unwrap_or_default(),
-        );
+        if let Err(changes) = self.changed_files(&trace, view, &|_| false) {
+            reasons.extend(changes);
+        }
         if reasons.is_empty() && has_candidate {
             return Ok(None);
         }
@@ -406,16 +396,15 @@ impl Trial<'_> {
             match plan(&trace.writes, &Tree::default()) {
                 // Most hits find their files in place, and need not load the listing.
                 Err(Conflict::NotStored(_)) if trace.written_files.is_some() => {
-                    let stored = trace.load_written_files(self.workspaces);
-                    plan(
-                        &trace.writes,
-                        &stored.map_err(|error| vec![error_text(NOT_RESTORED, &error)])?,
-                    )
+                    let stored = trace
+                        .load_written_files(self.workspaces)
+                        .map_err(|error| vec![error_text(NOT_RESTORED, &error)])?;
+                    plan(&trace.writes, &stored)
                 }
                 planned => planned,
             }
         } else {
-            // The workspace would be discarded with all that the step wrote in it.
+            // Only writes outside the project count, because the workspace is discarded anyway.
             let outside = trace
                 .writes
                 .iter()
@@ -444,11 +433,11 @@ impl Trial<'_> {
         let mut comparison = Comparison::with_code(inputs, &trace.code, view, Some(&self.salt));
         let mut shared = Arc::default();
         if let Some(blob) = trace.shared_inputs {
-            let verdict = self.compare_shared(blob, view);
-            let verdict =
-                verdict.map_err(|error| vec![error_text("the trace is incomplete", &error)])?;
-            comparison.merge(verdict.1);
-            shared = verdict.0;
+            let verdict = self
+                .compare_shared(blob, view)
+                .map_err(|error| vec![error_text("the trace is incomplete", &error)])?;
+            comparison.merge(verdict.comparison);
+            shared = verdict.shared;
         }
 
         let added = self.added_matches(view, &[&trace.inputs, &shared.inputs], &trace.writes);
@@ -472,17 +461,14 @@ impl Trial<'_> {
             .collect())
     }
 
-    /// The lock makes concurrent items wait for one comparison.
-    fn compare_shared(
-        &self,
-        blob: Digest,
-        view: &StepView<'_>,
-    ) -> Result<(Arc<SharedInputs>, Comparison), Error> {
+    /// Compares the shared inputs in a blob with the files. The lock makes concurrent items wait
+    /// for one comparison.
+    fn compare_shared(&self, blob: Digest, view: &StepView<'_>) -> Result<Verdict, Error> {
         let mut verdicts = lock(&self.step.verdicts);
         let now = self.workspaces.cache.memos.now();
         let shared = match verdicts.get(&blob) {
             Some(known) if known.get(now).is_some() => return Ok(known.value.clone()),
-            Some(known) => known.value.0.clone(),
+            Some(known) => known.value.shared.clone(),
             None => {
                 let shared = SharedInputs::load(self.workspaces, blob)?;
                 let paths = shared.inputs.iter().map(|input| &input.path);
@@ -497,11 +483,14 @@ impl Trial<'_> {
             verdicts.clear();
         }
 
-        // Another workspace has other files.
-        if self.is_in_place() || !shared.inputs.iter().any(|input| input.path.is_in_project()) {
-            verdicts.insert(blob, Fresh::new((shared.clone(), comparison.clone()), now));
+        // A verdict on project files is not kept for a workspace: the next one has other files.
+        let is_reusable =
+            self.is_in_place() || !shared.inputs.iter().any(|input| input.path.is_in_project());
+        let verdict = Verdict { shared, comparison };
+        if is_reusable {
+            verdicts.insert(blob, Fresh::new(verdict.clone(), now));
         }
-        Ok((shared, comparison))
+        Ok(verdict)
     }
 
     /// A result must not reveal data that this worker may not read.
@@ -591,12 +580,12 @@ impl Trial<'_> {
         };
         let mut references = References::new(self.workspaces, &mut add);
         let trees = trace.written_files.into_iter().chain(trace.input_files);
-        trees
-            .filter(is_new)
-            .try_for_each(|root| references.tree(root))?;
-        outputs_of(trace)
-            .iter()
-            .try_for_each(|output| references.value(&output.key, &output.value))?;
+        for root in trees.filter(is_new) {
+            references.tree(root)?;
+        }
+        for output in outputs_of(trace) {
+            references.value(&output.key, &output.value)?;
+        }
         Ok(blobs.into_iter().filter(is_new).collect())
     }
 
@@ -668,7 +657,9 @@ impl HeldContents<'_> {
             )
             || is_intact(self.written().get(&hash))
             || is_intact(packed().get(&hash));
-        self.has_refused.set(self.has_refused.get() || !is_held);
+        if !is_held {
+            self.has_refused.set(true);
+        }
         is_held
     }
 

@@ -28,7 +28,8 @@ const STEPS_MAX: usize = 64;
 
 #[derive(Default)]
 pub struct Memos {
-    /// A retry has another origin, and other files.
+    /// By run and origin time. A retry has another origin, so it shares no memo: its files may
+    /// differ.
     runs: Mutex<HashMap<(RunNo, i64), Arc<RunMemo>>>,
     host_changes: AtomicU64,
 }
@@ -72,7 +73,11 @@ pub struct StepMemo {
 type Selectors = (Digest, Arc<[Selector]>);
 
 /// Shared inputs, with how they compare to the files.
-type Verdict = (Arc<SharedInputs>, Comparison);
+#[derive(Clone)]
+pub struct Verdict {
+    pub shared: Arc<SharedInputs>,
+    pub comparison: Comparison,
+}
 
 /// A value that depends on the state of the host.
 pub struct Fresh<T> {

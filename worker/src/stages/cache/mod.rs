@@ -76,22 +76,22 @@ impl Workspaces {
         if let Some(salt) = self.cache.salt.get() {
             return Ok(*salt);
         }
-        let shared = self
-            .remote
-            .as_ref()
-            .map(|remote| remote.cache_salt())
-            .transpose()?
-            .flatten();
-        let salt = shared.map_or_else(|| ResultCache::next_to(&self.blobs).salt(), Ok)?;
+        let shared = match &self.remote {
+            Some(remote) => remote.cache_salt()?,
+            None => None,
+        };
+        let salt = match shared {
+            Some(salt) => salt,
+            None => ResultCache::next_to(&self.blobs).salt()?,
+        };
         Ok(*self.cache.salt.get_or_init(|| salt))
     }
 
-    /// Call it with the worker's own rights, and the result with those of the task user.
+    /// Call it with the worker's own rights, and use the result as the task user.
     fn file_hashes(&self) -> &FileHashes {
-        let directory = || FileHashes::directory_next_to(&self.blobs);
         self.cache
             .hashes
-            .get_or_init(|| FileHashes::loaded_from(&directory()))
+            .get_or_init(|| FileHashes::loaded_from(&FileHashes::directory_next_to(&self.blobs)))
     }
 
     fn logs(&self) -> Option<&LogStore> {
@@ -113,7 +113,7 @@ impl Workspaces {
             return std::iter::once(own).chain(python).collect();
         }
 
-        // A daemon's directory also holds the home of the task user.
+        // A daemon's directory also holds the home of the task user, which outlives attempts.
         STEP_DIRS.map(|name| own.join(name)).into()
     }
 }

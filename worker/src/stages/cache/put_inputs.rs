@@ -24,16 +24,16 @@ impl Trial<'_> {
         writes: &[Write],
     ) -> Vec<Input> {
         let view = StepView::of(self, None);
-        let paths = self
-            .unknown_matches(patterns, &view, &[inputs], writes)
-            .into_iter();
-        let observe = |path| {
-            Some(Input {
-                observed: Observation::State(view.state(&path)?),
-                path,
-            })
-        };
-        paths.filter_map(observe).collect()
+        let mut put = Vec::new();
+        for path in self.unknown_matches(patterns, &view, &[inputs], writes) {
+            if let Some(state) = view.state(&path) {
+                put.push(Input {
+                    path,
+                    observed: Observation::State(state),
+                });
+            }
+        }
+        put
     }
 
     /// The files that the step would put now, and that a trace does not have.
@@ -65,63 +65,47 @@ impl Trial<'_> {
         inputs: &[&[Input]],
         writes: &[Write],
     ) -> Vec<TracedPath> {
-        let written = |path: &TracedPath| {
-            let index = writes.binary_search_by(|write| write.path.cmp(path)).ok()?;
-            Some(&writes[index].state)
-        };
-        let is_input = |inputs: &[Input], path: &TracedPath| {
-            let rest = &inputs[inputs.partition_point(|input| input.path < *path)..];
-            let mut same = rest.iter().take_while(|input| input.path == *path);
-            // A module may have come from the snapshot instead of the disk.
-            same.any(|input| !matches!(input.observed, Observation::Module(_)))
-        };
-
         let is_known = |path: &TracedPath| {
-            written(path).is_some() || inputs.iter().any(|input| is_input(input, path))
+            written_state(writes, path).is_some()
+                || inputs.iter().any(|input| is_input(input, path))
         };
 
         let mut unknown = Vec::new();
         for pattern in patterns.filter_map(|text| PathPattern::new(text).ok()) {
             let directory = self.traced_directory();
-            let traced = |path: &Path| {
-                TracedPath::new(
-                    directory
-                        .as_path()
-                        .join(path)
-                        .components()
-                        .collect::<PathBuf>(),
-                )
-            };
-
-            let base = traced(Path::new(pattern.base()));
-            if matches!(written(&base), Some(FileState::File { .. })) {
+            let base = join_normalized(&directory, Path::new(pattern.base()));
+            if matches!(written_state(writes, &base), Some(FileState::File { .. })) {
                 continue;
             }
-            let predicted = view
-                .predicted
-                .into_iter()
-                .flat_map(|predicted| predicted.below(&base));
-            let predicted = predicted.filter(|(path, state)| {
-                let relative = path.as_path().strip_prefix(directory.as_path());
-                state.hash().is_some() && relative.is_ok_and(|relative| pattern.matches(relative))
-            });
-            unknown.extend(predicted.map(|(path, _)| path.clone()));
+            if let Some(predicted) = view.predicted {
+                for (path, state) in predicted.below(&base) {
+                    if state.hash().is_some()
+                        && let Ok(relative) = path.as_path().strip_prefix(directory.as_path())
+                        && pattern.matches(relative)
+                    {
+                        unknown.push(path.clone());
+                    }
+                }
+            }
 
-            // If the search fails, so does `put`.
+            // Errors are ignored here, because `put` fails with the same error.
             let on_disk = self.project.join(directory.as_path());
             let matches = Matches::new(&pattern, &on_disk, false)
                 .into_iter()
                 .flatten();
             for found in matches.map_while(Result::ok) {
-                let path = traced(&found.path);
+                let path = join_normalized(&directory, &found.path);
                 let is_hidden = view
                     .predicted
                     .is_some_and(|predicted| predicted.state(&path).is_some());
-                let is_plain_file = || {
-                    view.state(&path)
-                        .is_some_and(|state| state.hash().is_some())
-                };
-                if !(is_hidden || is_known(&path) && is_plain_file()) {
+                if is_hidden {
+                    continue;
+                }
+                let is_known_file = is_known(&path)
+                    && view
+                        .state(&path)
+                        .is_some_and(|state| state.hash().is_some());
+                if !is_known_file {
                     unknown.extend(self.resolve(&on_disk, &found));
                 }
             }
@@ -144,4 +128,22 @@ impl Trial<'_> {
             Some(TracedPath::within(&canonical(self.project), &resolved))
         })
     }
+}
+
+fn written_state<'w>(writes: &'w [Write], path: &TracedPath) -> Option<&'w FileState> {
+    let index = writes.binary_search_by(|write| write.path.cmp(path)).ok()?;
+    Some(&writes[index].state)
+}
+
+/// Whether the sorted `inputs` record what the disk has at a path.
+fn is_input(inputs: &[Input], path: &TracedPath) -> bool {
+    let rest = &inputs[inputs.partition_point(|input| input.path < *path)..];
+    let mut same = rest.iter().take_while(|input| input.path == *path);
+    // A module may have come from the snapshot instead of the disk.
+    same.any(|input| !matches!(input.observed, Observation::Module(_)))
+}
+
+fn join_normalized(directory: &TracedPath, path: &Path) -> TracedPath {
+    let joined: PathBuf = directory.as_path().join(path).components().collect();
+    TracedPath::new(joined)
 }

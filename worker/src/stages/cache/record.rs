@@ -120,26 +120,20 @@ impl Workspaces {
             return;
         }
 
-        let display = |text: &String| -> String {
-            let masked = ended.masks.as_ref().map(|masks| masks.mask_str(text));
-            masked
-                .as_ref()
-                .unwrap_or(text)
-                .chars()
-                .take(REASON_CHARS_MAX)
-                .collect()
-        };
-
+        let display = |reason: &String| display_reason(reason, ended.masks.as_deref());
         let Miss { since, reasons, .. } = miss.unwrap_or_default();
-        let status = |count: usize| CacheStatus::Miss {
-            since: since.as_ref().map(CachedResult::reference),
-            reasons: reasons.iter().take(count).map(display).collect(),
-            not_stored: not_stored.as_ref().map(display),
-        };
 
-        // The outputs of the step may leave little room.
-        let mut counts = (0..=reasons.len()).rev();
-        counts.any(|count| insert_output(outcome, status(count).to_output()));
+        // The outputs of the step may leave little room, so drop reasons until the status fits.
+        for count in (0..=reasons.len()).rev() {
+            let status = CacheStatus::Miss {
+                since: since.as_ref().map(CachedResult::reference),
+                reasons: reasons.iter().take(count).map(display).collect(),
+                not_stored: not_stored.as_ref().map(display),
+            };
+            if insert_output(outcome, status.to_output()) {
+                break;
+            }
+        }
     }
 }
 
@@ -147,49 +141,28 @@ impl Trial<'_> {
     fn observe(&self, outcome: &Outcome, ended: &EndedTrial, miss: Option<&Miss>) -> Observed {
         let workspaces = self.workspaces;
         let task = &*self.start.task;
-        let mut observed = if workspaces
+        let has_terminal = workspaces
             .cache
             .executor
             .get()
-            .is_some_and(|executor| executor.has_terminal)
-        {
+            .is_some_and(|executor| executor.has_terminal);
+        let mut observed = if has_terminal {
             not_traced("it ran on a terminal")
         } else if task.environment.executor.is_some() {
             not_traced("an executor plugin started it")
         } else if task.environment.container.is_some() {
             self.observe_container(miss.and_then(|miss| miss.mounted.as_ref()))
         } else {
-            let state = workspaces.blobs.parent().map(canonical);
-            let mut private = workspaces.private_dirs();
-            if run_as::StepRights::current().is_separated() {
-                // The step sees other versions of them than this process.
-                private.extend(ACCOUNT_FILES.map(|file| canonical(Path::new(file))));
-            }
-
-            // A fresh directory is nested, and has the inputs from outside the project around it.
-            let is_top = |dir: &&Path| private.iter().any(|own| dir.parent() == Some(own));
-            let fresh_directory = if self.is_in_place() {
-                self.project.ancestors().find(is_top)
-            } else {
-                None
-            };
-            let layout = Layout {
-                fresh_directory: fresh_directory.map(Path::to_owned),
-                project: self.project.to_owned(),
-                homes: private
-                    .iter()
-                    .find(|dir| workspaces.remote.is_some() && dir.ends_with(HOMES_DIR))
-                    .cloned(),
-                private,
-                state: state.filter(|state| state.starts_with(self.project)),
-            };
+            let layout = self.layout();
             let report = report_path(&ended.output);
             let hashes = workspaces.file_hashes();
             run_as::impersonate(|| dagmar_tracer::observe(&report, &layout, hashes, workspaces))
         };
 
-        let requested = outcome.outputs.iter();
-        let requested = requested.filter_map(|output| OutputKind::FileRequest.name_in(&output.key));
+        let requested = outcome
+            .outputs
+            .iter()
+            .filter_map(|output| OutputKind::FileRequest.name_in(&output.key));
         let patterns = task.catalog.put.iter().map(String::as_str).chain(requested);
         if !observed
             .doubts
@@ -201,6 +174,36 @@ impl Trial<'_> {
         }
         observed.inputs.sort_unstable();
         observed
+    }
+
+    /// The directories by which the paths in the tracer's report are classified.
+    fn layout(&self) -> Layout {
+        let workspaces = self.workspaces;
+        let state = workspaces.blobs.parent().map(canonical);
+        let mut private = workspaces.private_dirs();
+        if run_as::StepRights::current().is_separated() {
+            // The step sees other versions of the account files than this process.
+            private.extend(ACCOUNT_FILES.map(|file| canonical(Path::new(file))));
+        }
+
+        // A fresh directory is nested, and has the inputs from outside the project around it.
+        let is_top = |dir: &&Path| private.iter().any(|own| dir.parent() == Some(own));
+        let fresh_directory = if self.is_in_place() {
+            self.project.ancestors().find(is_top)
+        } else {
+            None
+        };
+
+        Layout {
+            fresh_directory: fresh_directory.map(Path::to_owned),
+            project: self.project.to_owned(),
+            homes: private
+                .iter()
+                .find(|dir| workspaces.remote.is_some() && dir.ends_with(HOMES_DIR))
+                .cloned(),
+            private,
+            state: state.filter(|state| state.starts_with(self.project)),
+        }
     }
 
     fn observe_container(&self, before: Option<&io::Result<MountedFiles>>) -> Observed {
@@ -468,12 +471,10 @@ impl Recorder<'_> {
             files.protect(path, state, true);
         }
 
-        for input in trace
-            .inputs
-            .iter_mut()
-            .filter(|input| checked.inputs.binary_search(input).is_err())
-        {
-            if let Observation::State(state) = &mut input.observed {
+        for input in &mut trace.inputs {
+            if checked.inputs.binary_search(input).is_err()
+                && let Observation::State(state) = &mut input.observed
+            {
                 files.protect(&input.path, state, false);
             }
         }
@@ -489,7 +490,7 @@ impl Recorder<'_> {
         trace.inputs.sort_unstable();
     }
 
-    /// Removes the names that the step has made from a secret. Those of existing files stay: a
+    /// Removes the names that the step has made from a secret. The names of existing files stay: a
     /// secret such as a user name occurs in many.
     fn remove_secret_names(&self, trace: &mut Trace, masks: &Masks) {
         let has_secret = |bytes: &[u8]| masks.mask_bytes(bytes) != bytes;
@@ -518,14 +519,15 @@ impl Recorder<'_> {
         }
     }
 
-    /// Publishing has masked the secrets in an executed notebook.
+    /// Updates the recorded state of an executed notebook, which changed when publishing masked its
+    /// secrets.
     fn reread_notebook(&self, writes: &mut [Write]) {
         let trial = self.trial;
         let Function::Process(TaskCommand::Notebook(notebook)) = &trial.start.task.function else {
             return;
         };
-        let location = task_directory(&trial.start.task, trial.project);
-        let location = run_as::impersonate(|| canonical(&location.join(&notebook.output_path)));
+        let directory = task_directory(&trial.start.task, trial.project);
+        let location = run_as::impersonate(|| canonical(&directory.join(&notebook.output_path)));
         let path = TracedPath::within(trial.project, &location);
         if let Some(write) = writes.iter_mut().find(|write| write.path == path)
             && let Some(state) = StepView::of(trial, None).state(&path)
@@ -588,7 +590,7 @@ impl Recorder<'_> {
             // Python looks for every library in the project first.
             let is_absent = input.observed == Observation::State(FileState::Absent);
             !input.path.is_in_project()
-                || is_in_place && (is_absent || installations.contains(&input.path))
+                || (is_in_place && (is_absent || installations.contains(&input.path)))
         };
 
         let shareable = trace.inputs.extract_if(.., is_shareable).collect();
@@ -596,7 +598,7 @@ impl Recorder<'_> {
         trace.inputs.extend(own);
         trace.inputs.sort_unstable();
 
-        // The step's memo keeps them longer than the trace.
+        // The step's memo keeps these inputs longer than the trace, so their memory stays charged.
         shared.charge = trace.charge.clone();
         Arc::new(shared)
     }
@@ -615,7 +617,15 @@ pub(super) fn share(inputs: Vec<Input>, last: &SharedInputs) -> (SharedInputs, V
 
 fn put_bytes(writer: &mut OutputWriter<'_>, bytes: Vec<u8>) -> Result<Digest, Error> {
     let blob = Digest::of(&bytes);
-    writer.blobs()?.put_bytes(blob, bytes).map(|()| blob)
+    writer.blobs()?.put_bytes(blob, bytes)?;
+    Ok(blob)
+}
+
+/// Masks and shortens a reason for the run log.
+fn display_reason(reason: &str, masks: Option<&Masks>) -> String {
+    let masked = masks.map(|masks| masks.mask_str(reason));
+    let text = masked.as_deref().unwrap_or(reason);
+    text.chars().take(REASON_CHARS_MAX).collect()
 }
 
 fn failure_text(context: &str, result: Result<(), Error>) -> Option<String> {

@@ -81,10 +81,9 @@ impl FileView for StepView<'_> {
 
     fn source(&self, path: &TracedPath, hash: Digest) -> Option<Vec<u8>> {
         let on_disk = run_as::impersonate(|| self.files.source(path, hash));
-        let submitted = || stored_source(self.trial.workspaces, self.trial.snapshot(), path);
         on_disk
             .filter(|source| Digest::of(source) == hash)
-            .or_else(submitted)
+            .or_else(|| stored_source(self.trial.workspaces, self.trial.snapshot(), path))
     }
 }
 
@@ -139,11 +138,11 @@ impl PredictedFiles {
 
     /// None if the disk decides.
     pub fn state(&self, path: &TracedPath) -> Option<FileState> {
-        let is_absent = self.is_copy && path.is_in_project();
-        self.states
-            .get(path)
-            .cloned()
-            .or(is_absent.then_some(FileState::Absent))
+        match self.states.get(path) {
+            Some(state) => Some(state.clone()),
+            None if self.is_copy && path.is_in_project() => Some(FileState::Absent),
+            None => None,
+        }
     }
 
     fn set(&mut self, path: &Path, state: FileState) {
