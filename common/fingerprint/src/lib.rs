@@ -29,7 +29,7 @@ pub const SOURCE_BYTES_MAX: u64 = 512 << 10;
 const MEMO_BYTES_MAX: usize = 16 << 20;
 const MEMO_FINGERPRINTS_MAX: usize = 50_000;
 
-/// The items of a map all ask the same question.
+/// Caches outlines and fingerprints, because all items of a map have the same modules.
 static MEMO: LazyLock<Mutex<Memo>> = LazyLock::new(Mutex::default);
 
 /// A module of the project that a step has imported.
@@ -93,7 +93,7 @@ pub fn fingerprints(
         .collect();
     let fingerprints: Fingerprints = selection::fingerprints(&program, entry).into();
 
-    // Another caller may be able to read what this one could not.
+    // A result with an unavailable source is not cached: another caller may be able to read it.
     if outlines.iter().all(Option::is_some) {
         let mut memo = memo();
         memo.fingerprint_count += modules.len();

@@ -176,9 +176,10 @@ impl Reader {
         let mut others = decorators
             .iter()
             .filter(|decorator| !self.is_inert(decorator));
-        let (own, None) = (self.decorator_name(others.next()?)?, others.next()) else {
+        let own = self.decorator_name(others.next()?)?;
+        if others.next().is_some() {
             return None;
-        };
+        }
 
         let role = match &*own {
             PIPELINE_DECORATOR => Role::Pipeline(name.to_owned()),
@@ -205,7 +206,7 @@ impl Reader {
         }
     }
 
-    /// The body of a class runs when its module is imported.
+    /// Whether a statement in the body of a class, which runs on import, has no side effects.
     fn is_inert_member(&self, member: &Stmt) -> bool {
         let evaluated = match member {
             Stmt::FunctionDef(method)
@@ -261,7 +262,8 @@ impl Reader {
         }
     }
 
-    /// The options of a task reach its own step through the step's definition.
+    /// The statement without the arguments of its task decorator. They need not be hashed, because
+    /// the definition of the task's step already has them.
     fn without_options(&self, statement: &Stmt) -> Stmt {
         let mut statement = statement.clone();
         let decorators = match &mut statement {

@@ -141,7 +141,7 @@ impl<'a> Collector<'a> {
         for path in paths {
             let is_bound = bound.contains(path[0]);
             // Until a class has bound a name, it finds the global one.
-            if global.contains(path[0]) || is_bound && is_class {
+            if global.contains(path[0]) || (is_bound && is_class) {
                 self.add_global(&path);
             } else if !is_bound {
                 self.add_path(path);

@@ -163,16 +163,20 @@ impl<'a> Selection<'a> {
                 } if !self.is_named(name) => (name, *without_options),
                 Role::Task { name, .. } | Role::Pipeline(name) => (name, part.digest),
                 _ => {
-                    rest.extend(counts.then_some(Entry::Statement(part.digest.0)));
+                    if counts {
+                        rest.push(Entry::Statement(part.digest.0));
+                    }
                     continue;
                 }
             };
 
-            // An import fails without the name.
+            // An imported name counts even if its definition does not: removing it breaks the import.
             if counts || self.imports.required.contains(name.as_str()) {
                 rest.push(Entry::Definition(name));
             }
-            definitions.extend(counts.then(|| (name.clone(), hash)));
+            if counts {
+                definitions.push((name.clone(), hash));
+            }
         }
 
         Some(Fingerprint {
@@ -220,8 +224,9 @@ impl<'a> Imports<'a> {
                 let alias = import.alias.as_str();
                 let name = import.name.as_str();
                 this.originals.entry(alias).or_default().push(name);
-                this.required
-                    .extend(matches!(part.role, Role::Common).then_some(name));
+                if matches!(part.role, Role::Common) {
+                    this.required.insert(name);
+                }
                 if !import.is_from_namesake || packages.contains(name) {
                     aliases.entry(name).or_default().push(alias);
                 }
@@ -243,11 +248,7 @@ impl<'a> Imports<'a> {
         let mut names = Vec::new();
         let mut reflection = references.reflection;
         for path in &references.paths {
-            let is_module = |(index, name): &(usize, &String)| {
-                self.module_variables.contains(name.as_str())
-                    || *index > 0 && self.modules.contains(name.as_str())
-            };
-            let depth = path.iter().enumerate().take_while(is_module).count();
+            let depth = self.leading_modules(path);
             names.extend(path.iter().take(depth + 1).map(String::as_str));
 
             // Whoever gets a module as a value can take anything from it.
@@ -260,6 +261,17 @@ impl<'a> Imports<'a> {
             }
         }
         (names, reflection)
+    }
+
+    /// How many names at the start of a dotted path may be modules of the project.
+    fn leading_modules(&self, path: &[String]) -> usize {
+        for (index, name) in path.iter().enumerate() {
+            let is_submodule = index > 0 && self.modules.contains(name.as_str());
+            if !is_submodule && !self.module_variables.contains(name.as_str()) {
+                return index;
+            }
+        }
+        path.len()
     }
 }
 

@@ -49,7 +49,8 @@ pub trait BlobSource {
         Ok(())
     }
 
-    /// Reads a blob of at most the size of a value. A forged reference may name any blob.
+    /// Reads a blob of at most the size of a value. Without the limit, a forged reference could
+    /// make the caller load a blob of any size.
     fn read_blob(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         let read = regular_file::read(self.open_for_loading(blob)?, VALUES_BYTES_MAX as u64);
         read.map_err(|error| match error.kind() {
@@ -107,7 +108,8 @@ pub trait BlobSource {
 
 pub(crate) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; (range.end - range.start) as usize];
-    file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
+    file.read_exact_at(&mut bytes, range.start)?;
+    Ok(bytes)
 }
 
 /// An object, and the existing, empty file that receives it.
@@ -118,7 +120,7 @@ pub struct Download {
     pub to: PathBuf,
 }
 
-/// The source where there is no catalog.
+/// A source without blobs, for callers that have no catalog.
 pub struct NoBlobs;
 
 impl BlobSource for NoBlobs {

@@ -132,12 +132,11 @@ impl BlobStore {
             }
         }
 
-        let (verified, pinned) = Default::default();
         Ok(BlobStore {
             root: root.to_owned(),
             cache: None,
-            verified,
-            pinned,
+            verified: Mutex::default(),
+            pinned: Mutex::default(),
         })
     }
 
@@ -163,7 +162,8 @@ impl BlobStore {
 
     /// The path of a blob, after a check of its whole content.
     pub fn locate(&self, blob: Digest) -> Result<PathBuf, Error> {
-        self.read(blob).map(|_| self.path(blob))
+        self.read(blob)?;
+        Ok(self.path(blob))
     }
 
     /// Does not detect corruption; [`read`](Self::read) does.
@@ -230,9 +230,10 @@ impl BlobStore {
 
     /// Missing blobs are ignored.
     pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
-        blobs
-            .iter()
-            .try_for_each(|blob| files::remove_if_exists(&self.path(*blob)))
+        for blob in blobs {
+            files::remove_if_exists(&self.path(*blob))?;
+        }
+        Ok(())
     }
 
     /// Opens a blob, and verifies it unless its file is known to be intact. A corrupt blob is
@@ -279,9 +280,10 @@ impl BlobStore {
 
     pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         let mut content = Vec::new();
-        let read = self.read(blob)?.read_to_end(&mut content);
-        read.map(|_| content)
-            .map_err(|error| self.read_error(blob, &error))
+        self.read(blob)?
+            .read_to_end(&mut content)
+            .map_err(|error| self.read_error(blob, &error))?;
+        Ok(content)
     }
 
     pub fn writer(&self) -> Result<BlobWriter<'_>, Error> {
@@ -292,14 +294,13 @@ impl BlobStore {
             if let Ok(Some(lock)) = lock(directory.path())
                 && directory.path().exists()
             {
-                let (complete, reused) = Default::default();
                 return Ok(BlobWriter {
                     store: self,
                     directory,
                     open: None,
-                    complete,
+                    complete: BTreeSet::new(),
                     adopted: HashMap::new(),
-                    reused,
+                    reused: BTreeSet::new(),
                     _lock: lock,
                 });
             }
@@ -350,12 +351,13 @@ impl BlobStore {
     fn evict_blob(&self, blob: Digest) -> Result<bool, Error> {
         let pinned = self.pinned();
         if pinned.contains_key(&blob) {
-            Ok(false)
-        } else {
-            self.remove(&[blob]).map(|()| true)
+            return Ok(false);
         }
+        self.remove(&[blob])?;
+        Ok(true)
     }
 
+    /// Counts the bytes of a commit, and enforces the limit of a cache when a scan is due.
     fn record_growth(&self, bytes: u64) {
         let Some(CacheLimit {
             bytes_max,
@@ -425,11 +427,10 @@ impl BlobStore {
     ) -> Result<(), Error> {
         let mut blobs = Vec::new();
         let mut total = 0;
-        for blob in self
-            .list()?
-            .into_iter()
-            .filter(|blob| !needed.contains_key(blob))
-        {
+        for blob in self.list()? {
+            if needed.contains_key(&blob) {
+                continue;
+            }
             // Another thread may have evicted it.
             if let Ok(metadata) = fs::metadata(self.path(blob))
                 && let Ok(used) = metadata.modified()
@@ -455,13 +456,18 @@ impl BlobStore {
     /// Removes cached blobs, except recently used ones, which a step may be about to read. Returns
     /// whether all were removed.
     pub fn remove_unused(&self, blobs: &[Digest]) -> Result<bool, Error> {
-        let is_used = |blob: &Digest| {
-            let used = self.last_used(*blob);
-            used.is_some_and(|at| at.elapsed().map_or(true, |age| age < MIN_CACHE_AGE))
-        };
-        blobs.iter().try_fold(true, |are_removed, blob| {
-            Ok(!is_used(blob) && self.evict_blob(*blob)? && are_removed)
-        })
+        let mut are_all_removed = true;
+        for blob in blobs {
+            if self.is_recently_used(*blob) || !self.evict_blob(*blob)? {
+                are_all_removed = false;
+            }
+        }
+        Ok(are_all_removed)
+    }
+
+    fn is_recently_used(&self, blob: Digest) -> bool {
+        self.last_used(blob)
+            .is_some_and(|at| at.elapsed().map_or(true, |age| age < MIN_CACHE_AGE))
     }
 }
 
@@ -546,7 +552,7 @@ impl BlobWriter<'_> {
     fn start_blob(&self, blob: Digest) -> Result<PartialBlob, Error> {
         let path = self.staged_path(blob);
         if self.complete.contains(&blob) {
-            // The staged file may have other names.
+            // The staged file may be a hard link, and truncating it would damage the original.
             files::remove_if_exists(&path)?;
         }
         let file = File::create(&path).map_err(|e| Error::storage("create", &path, &e))?;
@@ -607,7 +613,7 @@ impl BlobWriter<'_> {
         let to_error = |error| Error::storage("move into the catalog", from, &error);
         let metadata = source.metadata().map_err(to_error)?;
 
-        // Another name of the file may belong to a user, or to a shared input.
+        // A file with other hard links is copied: they may belong to a user or a shared input.
         let by_descriptor = format!("/proc/self/fd/{}", source.as_raw_fd());
         if metadata.nlink() != 1
             || linkat(CWD, by_descriptor, CWD, &path, AtFlags::SYMLINK_FOLLOW).is_err()
@@ -624,7 +630,7 @@ impl BlobWriter<'_> {
         }
 
         source.set_permissions(mode).map_err(to_error)?;
-        let blob = std::thread::scope(|scope| {
+        let hashed = std::thread::scope(|scope| {
             if !self.store.is_cache() {
                 // The disk works during the hashing. The commit syncs again, and reports errors.
                 drop(
@@ -634,7 +640,7 @@ impl BlobWriter<'_> {
             }
             hash(&source)
         });
-        let blob = blob.map_err(to_error)?;
+        let blob = hashed.map_err(to_error)?;
         fs::rename(&path, self.staged_path(blob)).map_err(to_error)?;
         self.adopted.insert(metadata.ino(), Stamp::of(&metadata));
         self.complete.insert(blob);
@@ -660,30 +666,13 @@ impl BlobWriter<'_> {
             let path = self.store.path(*blob);
             let is_reused = self.reused.contains(blob);
 
-            // Others can write to a reused file.
+            // Other processes can write to a reused file, so it may have changed since its check.
             let is_verified = !is_reused
                 || fs::metadata(&staged)
                     .is_ok_and(|metadata| self.store.is_verified(*blob, &metadata));
-            let moved = File::open(&staged).and_then(|file| {
-                let found = Stamp::of(&file.metadata()?);
-                let adopted = self.adopted.get(&found.inode);
-                if adopted.is_some_and(|stamp| {
-                    (stamp.size, stamp.modified) != (found.size, found.modified)
-                }) {
-                    return Err(io::Error::other(
-                        "the file changed while it was being stored",
-                    ));
-                }
-
-                file.set_modified(SystemTime::now())?;
-                fs::rename(&staged, &path)?;
-                if is_reused {
-                    // Renaming one link of a file to another leaves both.
-                    let _ = fs::remove_file(&staged);
-                }
-                file.metadata()
-            });
-            let metadata = moved.map_err(|error| Error::storage("write", &path, &error))?;
+            let metadata = self
+                .move_into_store(&staged, &path, is_reused)
+                .map_err(|error| Error::storage("write", &path, &error))?;
             if is_verified {
                 self.store.mark_verified(*blob, &metadata);
             }
@@ -691,6 +680,32 @@ impl BlobWriter<'_> {
         }
         self.store.record_growth(bytes);
         Ok(())
+    }
+
+    /// Renames a staged file to `path`, and returns its new metadata.
+    fn move_into_store(
+        &self,
+        staged: &Path,
+        path: &Path,
+        is_reused: bool,
+    ) -> io::Result<fs::Metadata> {
+        let file = File::open(staged)?;
+        let found = Stamp::of(&file.metadata()?);
+        let adopted = self.adopted.get(&found.inode);
+        if adopted.is_some_and(|stamp| (stamp.size, stamp.modified) != (found.size, found.modified))
+        {
+            return Err(io::Error::other(
+                "the file changed while it was being stored",
+            ));
+        }
+
+        file.set_modified(SystemTime::now())?;
+        fs::rename(staged, path)?;
+        if is_reused {
+            // Renaming one link of a file to another leaves both.
+            let _ = fs::remove_file(staged);
+        }
+        file.metadata()
     }
 
     /// The complete blobs.

@@ -26,8 +26,8 @@ const LARGEST_FILES_SHOWN: usize = 3;
 /// Larger files are not read as text.
 const TEXT_BYTES_MAX: u64 = 256 << 10;
 
-/// Loads the listing of a snapshot. That of a run in place may have files with only a hash, and its
-/// limits are the user's.
+/// Loads the listing of a snapshot. It skips the limits of a project and keeps hash-only files,
+/// as the snapshot of a run in place requires.
 pub fn load(source: &dyn BlobSource, root: Digest) -> Result<Tree, Error> {
     load_up_to(source, root, usize::MAX)
 }
@@ -111,26 +111,28 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
         return Ok(());
     }
 
-    let describe = |files: usize, bytes| {
-        let files = display::format_count(files as u64, "file");
-        format!("{files} and {}", display::format_bytes(bytes))
-    };
     let message = format!(
         "the project is too large to upload to a cluster: {}",
-        describe(files.len(), bytes)
+        describe_size(files.len(), bytes)
     );
-    let limit = describe(PROJECT_FILES_MAX, PROJECT_BYTES_MAX);
-    let error = Error::new(Code::BadProject, message)
+    let limit = describe_size(PROJECT_FILES_MAX, PROJECT_BYTES_MAX);
+    let mut error = Error::new(Code::BadProject, message)
         .with_detail(format!(
             "each step gets a copy of the project, so the limit is {limit}"
         ))
         .with_help("add files that no step needs to .gitignore")
         .with_help("pass data as a parameter with `type: dir` or `type: file`");
     files.sort_by_key(|(_, size)| Reverse(*size));
-    let largest = files.iter().take(LARGEST_FILES_SHOWN);
-    let largest =
-        largest.map(|(path, size)| format!("{}: {}", path.display(), display::format_bytes(*size)));
-    Err(largest.fold(error, Error::with_detail))
+    for (path, size) in files.iter().take(LARGEST_FILES_SHOWN) {
+        let size = display::format_bytes(*size);
+        error = error.with_detail(format!("{}: {size}", path.display()));
+    }
+    Err(error)
+}
+
+fn describe_size(files: usize, bytes: u64) -> String {
+    let files = display::format_count(files as u64, "file");
+    format!("{files} and {}", display::format_bytes(bytes))
 }
 
 fn invalid(reason: String) -> Error {
@@ -159,8 +161,10 @@ fn time_at(seconds: u64) -> SystemTime {
 
 /// None for content that is binary or large.
 fn decode_text(content: Vec<u8>) -> Option<String> {
-    let is_text = content.len() as u64 <= TEXT_BYTES_MAX && !content.contains(&0);
-    is_text.then(|| String::from_utf8(content).ok())?
+    if content.len() as u64 > TEXT_BYTES_MAX || content.contains(&0) {
+        return None;
+    }
+    String::from_utf8(content).ok()
 }
 
 /// Reads text files by their hash. Only the listing of a snapshot says in which pack a file is.

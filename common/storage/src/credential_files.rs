@@ -1,6 +1,5 @@
 //! Well-known credential files, which are uploaded with a project only if git tracks them.
 
-use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -72,12 +71,12 @@ pub const SEARCHED_BYTES_MAX: u64 = 32 << 10;
 pub fn is_credential(root: &Path, relative: &Path) -> bool {
     let location = root.join(relative);
     // A directory counts if every file in it does.
-    has_credential_name(relative)
-        && (!location.is_dir() || has_credential_name(&relative.join("file")))
-        || read_small(&location).is_some_and(|text| is_credential_text(&text))
+    let matches_by_name = has_credential_name(relative)
+        && (!location.is_dir() || has_credential_name(&relative.join("file")));
+    matches_by_name || read_small(&location).is_some_and(|text| is_credential_text(&text))
 }
 
-/// Whether a path is that of a credential file by its name or by its directory.
+/// Whether the name or the directory of a file marks it as a credential file.
 pub fn has_credential_name(path: &Path) -> bool {
     static SETS: LazyLock<[GlobSet; 3]> =
         LazyLock::new(|| [&CREDENTIALS[..], &CREDENTIAL_FILES, &PUBLIC].map(glob_set));
@@ -107,10 +106,11 @@ fn glob_set(patterns: &[&str]) -> GlobSet {
 }
 
 fn read_small(path: &Path) -> Option<String> {
-    let is_small = |found: fs::Metadata| found.is_file() && found.len() <= SEARCHED_BYTES_MAX;
-    fs::symlink_metadata(path)
-        .is_ok_and(is_small)
-        .then(|| fs::read_to_string(path).ok())?
+    let metadata = fs::symlink_metadata(path).ok()?;
+    if !metadata.is_file() || metadata.len() > SEARCHED_BYTES_MAX {
+        return None;
+    }
+    fs::read_to_string(path).ok()
 }
 
 /// Whether a file is a small configuration file with a password. This is a guess, so it never
@@ -129,44 +129,48 @@ pub fn is_password_text(path: &Path, text: &str) -> bool {
 }
 
 fn is_configuration(path: &Path) -> bool {
-    let is_known = |found: &OsStr| {
-        CONFIGURATION_EXTENSIONS
-            .iter()
-            .any(|known| found.eq_ignore_ascii_case(known))
+    let Some(found) = path.extension() else {
+        return false;
     };
-    path.extension().is_some_and(is_known)
+    CONFIGURATION_EXTENSIONS
+        .iter()
+        .any(|known| found.eq_ignore_ascii_case(known))
 }
 
 fn assigns_password(line: &str) -> bool {
-    line.match_indices([':', '=']).any(|(at, _)| {
-        let before = line[..at].trim_end().trim_end_matches(['"', '\'']);
-        let is_in_key = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-        let key = snake_case(&before[before.trim_end_matches(is_in_key).len()..]);
-        let ends_with = |word: &str| {
-            key.strip_suffix(word)
-                .is_some_and(|rest| rest.is_empty() || rest.ends_with('_'))
-        };
-        let bytes_min = if key == "token" || PASSWORD_KEYS.into_iter().any(ends_with) {
-            1
-        } else if ends_with("token") {
-            TOKEN_BYTES_MIN
-        } else {
-            return false;
-        };
+    line.match_indices([':', '='])
+        .any(|(at, _)| assigns_password_at(line, at))
+}
 
-        let rest = line[at + 1..].trim_start();
-        // In JSON only a string can be a password: a vocabulary maps these words to numbers.
-        if line[..at].ends_with('"') && !rest.starts_with('"') {
-            return false;
-        }
+/// Whether the `:` or `=` at offset `at` is between the key of a credential and a literal value.
+fn assigns_password_at(line: &str, at: usize) -> bool {
+    let before = line[..at].trim_end().trim_end_matches(['"', '\'']);
+    let is_in_key = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+    let key = snake_case(&before[before.trim_end_matches(is_in_key).len()..]);
+    let ends_with = |word: &str| {
+        key.strip_suffix(word)
+            .is_some_and(|rest| rest.is_empty() || rest.ends_with('_'))
+    };
+    let bytes_min = if key == "token" || PASSWORD_KEYS.into_iter().any(ends_with) {
+        1
+    } else if ends_with("token") {
+        TOKEN_BYTES_MIN
+    } else {
+        return false;
+    };
 
-        let rest = rest.trim_start_matches(['"', '\'']);
-        let value = rest
-            .split(['"', '\'', ',', '}', ' '])
-            .next()
-            .unwrap_or_default();
-        value.len() >= bytes_min && is_literal(value)
-    })
+    let rest = line[at + 1..].trim_start();
+    // In JSON only a string can be a password: a vocabulary maps these words to numbers.
+    if line[..at].ends_with('"') && !rest.starts_with('"') {
+        return false;
+    }
+
+    let value = rest
+        .trim_start_matches(['"', '\''])
+        .split(['"', '\'', ',', '}', ' '])
+        .next()
+        .unwrap_or_default();
+    value.len() >= bytes_min && is_literal(value)
 }
 
 /// `apiKey`, `API_KEY` and `api-key` become `api_key`.
@@ -210,13 +214,15 @@ fn is_literal(value: &str) -> bool {
 pub fn is_credential_text(text: &str) -> bool {
     // Code that only mentions the header has no line break after it.
     let mut after_headers = text.split("PRIVATE KEY-----").skip(1);
-    after_headers.any(|rest| {
+    let has_private_key = after_headers.any(|rest| {
         ["\n", "\r\n", "\\n"]
             .iter()
             .any(|end| rest.starts_with(end))
-    }) || ["dagmar1.", "dagmar-program."]
+    });
+    let is_token = ["dagmar1.", "dagmar-program."]
         .iter()
-        .any(|prefix| text.starts_with(prefix))
+        .any(|prefix| text.starts_with(prefix));
+    has_private_key || is_token
 }
 
 #[cfg(test)]

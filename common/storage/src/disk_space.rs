@@ -48,13 +48,13 @@ impl Disk {
         let stats = rustix::fs::statvfs(dir).map_err(|errno| to_error(errno.into()))?;
 
         // File systems without a fixed capacity report a total of zero.
-        let free = |total: u64, free: u64| if total == 0 { u64::MAX } else { free };
+        let available = |total: u64, free: u64| if total == 0 { u64::MAX } else { free };
         let free = Footprint {
-            bytes: free(
+            bytes: available(
                 stats.f_blocks,
                 stats.f_bavail.saturating_mul(stats.f_frsize),
             ),
-            inodes: free(stats.f_files, stats.f_favail),
+            inodes: available(stats.f_files, stats.f_favail),
         };
         let total_bytes = stats.f_blocks.saturating_mul(stats.f_frsize);
         Ok(Disk {

@@ -154,23 +154,29 @@ pub fn sync(path: &Path) -> Result<(), Error> {
 
 /// Syncs files and directories in parallel, since file systems combine concurrent fsyncs.
 pub fn sync_all(paths: &[PathBuf]) -> Result<(), Error> {
-    paths.chunks(MAX_PARALLEL_SYNCS).try_for_each(|chunk| {
-        std::thread::scope(|scope| {
-            let mut threads = Vec::new();
-            for path in chunk {
-                match std::thread::Builder::new().spawn_scoped(scope, || sync(path)) {
-                    Ok(thread) => threads.push(thread),
-                    // The process is out of threads.
-                    Err(_) => sync(path)?,
-                }
-            }
+    for chunk in paths.chunks(MAX_PARALLEL_SYNCS) {
+        sync_on_threads(chunk)?;
+    }
+    Ok(())
+}
 
-            threads.into_iter().try_for_each(|thread| {
-                thread
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            })
-        })
+fn sync_on_threads(paths: &[PathBuf]) -> Result<(), Error> {
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for path in paths {
+            match std::thread::Builder::new().spawn_scoped(scope, || sync(path)) {
+                Ok(thread) => threads.push(thread),
+                // The process is out of threads.
+                Err(_) => sync(path)?,
+            }
+        }
+
+        for thread in threads {
+            thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        }
+        Ok(())
     })
 }
 
@@ -242,8 +248,10 @@ pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), 
         });
 
     // Errors are skipped, because other processes add and remove entries during the search.
-    let link = entries.flatten().find(|entry| entry.path_is_symlink());
-    link.map_or(Ok(()), |link| Err(Error::symlink_in_state(link.path())))
+    match entries.flatten().find(|entry| entry.path_is_symlink()) {
+        Some(link) => Err(Error::symlink_in_state(link.path())),
+        None => Ok(()),
+    }
 }
 
 /// The error of a walk from `root`, with the path that could not be read.

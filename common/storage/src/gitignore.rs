@@ -12,14 +12,13 @@ const FILE_NAME: &str = ".gitignore";
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 pub fn is_ignored_dir(directory: &Path) -> bool {
-    let file = regular_file::open(&directory.join(FILE_NAME));
-    let text = file
+    let bytes = regular_file::open(&directory.join(FILE_NAME))
         .and_then(|file| regular_file::read(file, FILE_BYTES_MAX))
         .unwrap_or_default();
-    let text = String::from_utf8(text).unwrap_or_default();
+    let text = String::from_utf8(bytes).unwrap_or_default();
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let is_comment = |line: &str| line.starts_with('#');
-    text.lines().any(|line| line.trim() == "*") && lines.all(|line| line == "*" || is_comment(line))
+    text.lines().any(|line| line.trim() == "*")
+        && lines.all(|line| line == "*" || line.starts_with('#'))
 }
 
 /// Marks a directory as ignored, unless it has files: it could then be the project itself.

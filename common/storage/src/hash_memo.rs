@@ -136,11 +136,12 @@ pub struct HashMemo {
 impl HashMemo {
     /// The memo for the canonical path `source`, in a directory that holds only memos.
     pub fn new(directory: &Path, source: &Path) -> HashMemo {
+        if files::create_private_dir(directory).is_err() {
+            return HashMemo::default();
+        }
         let name = Digest::of(source.as_os_str().as_bytes()).to_string();
         HashMemo {
-            path: files::create_private_dir(directory)
-                .ok()
-                .map(|()| directory.join(name)),
+            path: Some(directory.join(name)),
         }
     }
 
@@ -175,13 +176,12 @@ impl HashMemo {
             }],
         };
         self.write_with(|path| {
-            block.write(
-                &File::options()
-                    .append(true)
-                    .create(true)
-                    .mode(0o600)
-                    .open(path)?,
-            )
+            let file = File::options()
+                .append(true)
+                .create(true)
+                .mode(0o600)
+                .open(path)?;
+            block.write(&file)
         });
     }
 
@@ -210,12 +210,8 @@ impl HashMemo {
 fn remove_expired(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        if entry
-            .metadata()?
-            .modified()?
-            .elapsed()
-            .is_ok_and(|age| age > RETENTION)
-        {
+        let modified = entry.metadata()?.modified()?;
+        if modified.elapsed().is_ok_and(|age| age > RETENTION) {
             fs::remove_file(entry.path())?;
         }
     }
@@ -226,19 +222,16 @@ impl Block {
     fn of<'a>(contents: impl Iterator<Item = (FileStamp, &'a FileContent)>) -> Block {
         let mut block = Block::default();
         let mut indices = HashMap::new();
-        for (
-            stamp,
-            FileContent {
+        for (stamp, content) in contents {
+            let FileContent {
                 hash,
                 size,
                 location,
                 ..
-            },
-        ) in contents
-        {
+            } = content;
             let place = match location {
                 FileLocation::Packed { pack, offset } => Some((**pack, *offset)),
-                // It was alone in its pack.
+                // A small file with a blob of its own was the only file in its pack.
                 FileLocation::Blob if *size <= PACKED_FILE_BYTES_MAX => Some((
                     Pack {
                         blob: *hash,
@@ -270,12 +263,8 @@ impl Block {
         reader.read_exact(&mut length).ok()?;
         let mut bytes = vec![0; u32::from_le_bytes(length).min(BLOCK_BYTES_MAX) as usize];
         reader.read_exact(&mut bytes).ok()?;
-        encoding::decode(
-            envelope::open(EnvelopeKind::HashMemo, VERSION, &bytes)
-                .ok()?
-                .1,
-        )
-        .ok()
+        let (_, body) = envelope::open(EnvelopeKind::HashMemo, VERSION, &bytes).ok()?;
+        encoding::decode(body).ok()
     }
 
     /// In one write, so that the blocks of two processes do not interleave.

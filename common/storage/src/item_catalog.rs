@@ -48,9 +48,15 @@ impl ItemCatalog for StoredItems<'_> {
                 }
                 EntryKind::EmptyDir => None,
             };
-            content
-                .map_or(Ok(()), |content| visit(&entry.path, content))
-                .map_err(|error| Error::new(Code::BadProject, refusal.insert(error).to_string()))
+            if let Some(content) = content
+                && let Err(error) = visit(&entry.path, content)
+            {
+                // This only stops the listing. The caller gets `refusal` instead.
+                let stop = Error::new(Code::BadProject, error.to_string());
+                refusal = Some(error);
+                return Err(stop);
+            }
+            Ok(())
         });
         listed.map_err(|error| refusal.unwrap_or(ItemsError::Catalog(error)))
     }

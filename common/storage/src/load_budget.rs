@@ -18,7 +18,7 @@ use dagmar_common::error::{Code, Error};
 
 /// A load needs the turn to grow beyond this.
 const SMALL_LOAD_BYTES_MAX: usize = 1 << 20;
-/// How often a load that waits for memory has the memos dropped.
+/// How often a load that waits for memory calls `reclaim`.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct LoadBudget {

@@ -155,9 +155,10 @@ impl<'a> References<'a> {
     }
 
     pub fn values(&mut self, values: &[(Arc<str>, Value)]) -> Result<(), Error> {
-        values
-            .iter()
-            .try_for_each(|(key, value)| self.value(key, value))
+        for (key, value) in values {
+            self.value(key, value)?;
+        }
+        Ok(())
     }
 
     /// Visits what a parameter or an output refers to.
@@ -178,7 +179,8 @@ impl<'a> References<'a> {
         Ok(())
     }
 
-    /// Visits the listing of a tree and its files. A lost part of the listing hides only its own.
+    /// Visits the listing of a tree and its files. If a part of the listing is lost, the files in
+    /// the other parts are still visited.
     pub fn tree(&mut self, root: Digest) -> Result<(), Error> {
         let mut pending = vec![root];
         while let Some(node) = pending.pop() {
@@ -194,50 +196,56 @@ impl<'a> References<'a> {
         Ok(())
     }
 
-    /// Visits a trace and its stored files. The outputs of its result are those of its step.
+    /// Visits a trace and its stored files. The outputs in its result are skipped, because the
+    /// outcome of the step has them too.
     pub fn trace(&mut self, blob: Digest) -> Result<(), Error> {
         if !self.followed_traces.insert(blob) {
             return Ok(());
         }
         (self.visit)(BlobUse::Whole(blob));
-        ignore_unreachable(Trace::load(self.source, blob).and_then(|trace| {
-            if let Some(hash_only) = &mut self.hash_only {
-                hash_only.add_inputs(&trace.inputs);
-                if trace
-                    .shared_inputs
-                    .is_some_and(|inputs| hash_only.followed_inputs.insert(inputs))
-                {
-                    let shared = trace.load_shared_inputs(self.source);
-                    ignore_unreachable(shared.map(|shared| hash_only.add_inputs(&shared.inputs)))?;
-                }
-            }
+        ignore_unreachable(self.follow_trace(blob))
+    }
 
-            let log = trace.result.and_then(|result| result.log);
-            for part in trace.shared_inputs.into_iter().chain(log) {
-                (self.visit)(BlobUse::Whole(part));
-            }
-
-            if let Some(written_files) = trace.written_files {
-                self.tree(written_files)?;
-            }
-            if self.follows_input_files
-                && let Some(input_files) = trace.input_files
+    fn follow_trace(&mut self, blob: Digest) -> Result<(), Error> {
+        let trace = Trace::load(self.source, blob)?;
+        if let Some(hash_only) = &mut self.hash_only {
+            hash_only.add_inputs(&trace.inputs);
+            if let Some(inputs) = trace.shared_inputs
+                && hash_only.followed_inputs.insert(inputs)
             {
-                self.tree(input_files)?;
+                let shared = trace.load_shared_inputs(self.source);
+                ignore_unreachable(shared.map(|shared| hash_only.add_inputs(&shared.inputs)))?;
             }
-            Ok(())
-        }))
+        }
+
+        let log = trace.result.and_then(|result| result.log);
+        for part in trace.shared_inputs.into_iter().chain(log) {
+            (self.visit)(BlobUse::Whole(part));
+        }
+
+        if let Some(written_files) = trace.written_files {
+            self.tree(written_files)?;
+        }
+        if self.follows_input_files
+            && let Some(input_files) = trace.input_files
+        {
+            self.tree(input_files)?;
+        }
+        Ok(())
     }
 
     /// Visits the results that a reproduction replays.
     pub fn recorded_results(&mut self, blob: Digest) -> Result<(), Error> {
         (self.visit)(BlobUse::Whole(blob));
-        ignore_unreachable(
-            RecordedResults::load(self.source, blob).and_then(|results| {
-                let mut outputs = results.steps.values().flat_map(|step| &step.outputs);
-                outputs.try_for_each(|output| self.value(&output.key, &output.value))
-            }),
-        )
+        ignore_unreachable(self.follow_recorded_results(blob))
+    }
+
+    fn follow_recorded_results(&mut self, blob: Digest) -> Result<(), Error> {
+        let results = RecordedResults::load(self.source, blob)?;
+        for output in results.steps.values().flat_map(|step| &step.outputs) {
+            self.value(&output.key, &output.value)?;
+        }
+        Ok(())
     }
 
     fn file(&mut self, content: &FileContent) {
@@ -287,7 +295,7 @@ fn ignore_unreachable(result: Result<(), Error>) -> Result<(), Error> {
     }
 }
 
-/// Returns those of some blobs that a store does not have.
+/// Returns which of the given blobs a store does not have.
 pub type FindMissing<'a> = &'a dyn Fn(&[Digest]) -> Result<HashSet<Digest>, Error>;
 
 /// The uses of blobs by some references, for callers that copy, check or delete these blobs.
@@ -403,31 +411,24 @@ impl BlobUses {
         is_selected: impl Fn(Digest) -> bool,
         find_missing: FindMissing<'_>,
     ) -> Result<Vec<(Digest, Vec<Digest>)>, Error> {
-        let selected = || self.packs.iter().filter(|(pack, _)| is_selected(pack.blob));
-        let ends = |members: &BTreeSet<PackMember>| {
-            [members.first(), members.last()].map(|member| member.map(|member| member.hash))
-        };
-        let probes = selected().flat_map(|(_, members)| ends(members)).flatten();
-        let probes: Vec<Digest> = probes.collect();
+        let selected = self.packs.iter().filter(|(pack, _)| is_selected(pack.blob));
+        let probes: Vec<Digest> = selected
+            .clone()
+            .flat_map(|(_, members)| first_and_last(members))
+            .collect();
         if probes.is_empty() {
             return Ok(Vec::new());
         }
 
         let missing = find_missing(&probes)?;
-        let unpacked = selected()
-            .filter(|(_, members)| {
-                ends(members)
-                    .iter()
-                    .flatten()
-                    .any(|hash| !missing.contains(hash))
-            })
-            .map(|(pack, members)| {
-                (
-                    pack.blob,
-                    members.iter().map(|member| member.hash).collect(),
-                )
-            });
-        Ok(unpacked.collect())
+        let mut unpacked = Vec::new();
+        for (pack, members) in selected {
+            if first_and_last(members).any(|hash| !missing.contains(&hash)) {
+                let hashes = members.iter().map(|member| member.hash).collect();
+                unpacked.push((pack.blob, hashes));
+            }
+        }
+        Ok(unpacked)
     }
 
     /// Divides the uses so that a copy has no byte besides the used ones: into blobs to copy as they
@@ -441,12 +442,11 @@ impl BlobUses {
             mut packs,
         } = self;
         packs.retain(|pack, members| {
-            let end = members.iter().try_fold(0, |end: u64, member| {
-                let start = u64::from(member.offset);
-                (start <= end).then(|| end.max(start.saturating_add(member.size)))
-            });
+            let end = contiguous_end(members);
             let is_copied = end == Some(pack.size.into()) && has_pack(pack.blob);
-            blobs.extend(is_copied.then_some(pack.blob));
+            if is_copied {
+                blobs.insert(pack.blob);
+            }
             !is_copied
         });
         let files = packs.into_iter().flat_map(|(pack, members)| {
@@ -468,6 +468,26 @@ impl BlobUses {
         });
         (blobs, files)
     }
+}
+
+fn first_and_last(members: &BTreeSet<PackMember>) -> impl Iterator<Item = Digest> {
+    [members.first(), members.last()]
+        .into_iter()
+        .flatten()
+        .map(|member| member.hash)
+}
+
+/// The offset up to which the members cover their pack; None if they leave a gap before it.
+fn contiguous_end(members: &BTreeSet<PackMember>) -> Option<u64> {
+    let mut end = 0;
+    for member in members {
+        let start = u64::from(member.offset);
+        if start > end {
+            return None;
+        }
+        end = end.max(start.saturating_add(member.size));
+    }
+    Some(end)
 }
 
 #[cfg(test)]

@@ -60,12 +60,8 @@ pub struct ResultCache {
 impl CacheEntry {
     /// None if the bytes are damaged.
     pub fn from_bytes(bytes: &[u8]) -> Option<CacheEntry> {
-        encoding::decode(
-            envelope::open(EnvelopeKind::CacheEntry, VERSION, bytes)
-                .ok()?
-                .1,
-        )
-        .ok()
+        let (_, body) = envelope::open(EnvelopeKind::CacheEntry, VERSION, bytes).ok()?;
+        encoding::decode(body).ok()
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
@@ -102,15 +98,20 @@ impl CacheEntry {
         let live = results.filter(|result| has_trace(result.trace));
         let (traces, selectors): (HashSet<Digest>, HashSet<Digest>) =
             live.map(|result| (result.trace, result.selectors)).unzip();
-        let prune = |(key, mut entry): (Digest, CacheEntry)| {
+        let mut changed = Vec::new();
+        for (key, mut entry) in entries {
             let count = entry.results.len();
             entry
                 .results
                 .retain(|result| traces.contains(&result.trace));
-            entry.selectors.retain(|_| selectors.contains(&key));
-            (entry.results.len() < count || entry.is_empty()).then_some((key, entry))
-        };
-        entries.into_iter().filter_map(prune).collect()
+            if !selectors.contains(&key) {
+                entry.selectors.clear();
+            }
+            if entry.results.len() < count || entry.is_empty() {
+                changed.push((key, entry));
+            }
+        }
+        changed
     }
 }
 
@@ -140,9 +141,11 @@ impl ResultCache {
     /// Puts results and selectors in front of those that their entries have.
     pub fn add(&self, additions: Vec<(Digest, CacheEntry)>) -> Result<(), Error> {
         let _lock = self.lock()?;
-        additions
-            .into_iter()
-            .try_for_each(|(key, new)| self.write(key, &new.before(self.read(key)?)))
+        for (key, new) in additions {
+            let old = self.read(key)?;
+            self.write(key, &new.before(old))?;
+        }
+        Ok(())
     }
 
     /// See [`CacheEntry::prune`].
@@ -151,18 +154,18 @@ impl ResultCache {
             return Ok(());
         }
         let _lock = self.lock()?;
-        let listed = fs::read_dir(&self.directory);
-        let listed = listed.map_err(|error| Error::storage("read", &self.directory, &error))?;
+        let listed = fs::read_dir(&self.directory)
+            .map_err(|error| Error::storage("read", &self.directory, &error))?;
         let keys = listed
             .flatten()
             .filter_map(|entry| Digest::from_hex(entry.file_name().to_str()?));
         let entries = keys
             .map(|key| Ok((key, self.read(key)?)))
             .collect::<Result<_, Error>>()?;
-        let changed = CacheEntry::prune(entries, has_trace);
-        changed
-            .iter()
-            .try_for_each(|(key, entry)| self.write(*key, entry))
+        for (key, entry) in CacheEntry::prune(entries, has_trace) {
+            self.write(key, &entry)?;
+        }
+        Ok(())
     }
 
     /// The salt of this catalog; None if no step has been traced yet.
@@ -189,9 +192,8 @@ impl ResultCache {
             file.as_file().write_all(&salt)?;
             file.commit(Durability::Full)
         });
-        written
-            .map(|_| Salt(salt))
-            .map_err(|error| Error::storage("write", &path, &error))
+        written.map_err(|error| Error::storage("write", &path, &error))?;
+        Ok(Salt(salt))
     }
 
     fn path(&self, key: Digest) -> PathBuf {
@@ -208,17 +210,21 @@ impl ResultCache {
 
     /// Excludes other writers, in any process. Readers need no lock.
     fn lock(&self) -> Result<File, Error> {
-        let lock = || -> io::Result<File> {
-            fs::create_dir_all(&self.directory)?;
-            let directory = File::open(&self.directory)?;
-            loop {
-                match directory.lock() {
-                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                    locked => return locked.map(|()| directory),
-                }
-            }
-        };
-        lock().map_err(|error| Error::storage("lock", &self.directory, &error))
+        lock_directory(&self.directory)
+            .map_err(|error| Error::storage("lock", &self.directory, &error))
+    }
+}
+
+/// Creates a directory if it is missing, and waits for its lock.
+fn lock_directory(path: &Path) -> io::Result<File> {
+    fs::create_dir_all(path)?;
+    let directory = File::open(path)?;
+    loop {
+        match directory.lock() {
+            Ok(()) => return Ok(directory),
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
     }
 }
 

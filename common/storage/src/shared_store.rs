@@ -56,6 +56,23 @@ const SMALL_BYTES_MAX: u64 = 64 << 10;
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The store's answer to an upload. It is kept apart from local errors, such as an unreadable file,
+/// because only a failure of the store is retried.
+#[must_use]
+enum UploadOutcome {
+    Stored,
+    Failed(StoreError),
+}
+
+impl<T> From<Result<T, StoreError>> for UploadOutcome {
+    fn from(response: Result<T, StoreError>) -> Self {
+        match response {
+            Ok(_) => UploadOutcome::Stored,
+            Err(error) => UploadOutcome::Failed(error),
+        }
+    }
+}
+
 /// An object store, addressed by a URL. Clones share connections.
 #[derive(Clone, Debug)]
 pub struct SharedStore {
@@ -67,7 +84,7 @@ pub struct SharedStore {
     prefix: Key,
     /// Set for a `file:` URL.
     directory: Option<PathBuf>,
-    /// Whether the directory has been seen with the object of its name.
+    /// Whether the directory has been seen to contain [`NAME_KEY`].
     was_named: Arc<AtomicBool>,
 }
 
@@ -147,7 +164,7 @@ impl SharedStore {
         }
     }
 
-    /// Fails if a directory has lost its name. A mount point without its file system looks like an
+    /// Fails if [`NAME_KEY`] has disappeared. A mount point without its file system looks like an
     /// empty store and accepts writes, which the next mount hides. So this is called around each
     /// write, and before anything is reported as absent.
     async fn require_mounted(&self) -> Result<(), Error> {
@@ -176,7 +193,8 @@ impl SharedStore {
     ) -> Result<T, Error> {
         self.require_mounted().await?;
         let result = write.await;
-        self.require_mounted().await.and(result)
+        self.require_mounted().await?;
+        result
     }
 
     /// Declares the counter of errors, for a process that serves metrics.
@@ -250,7 +268,9 @@ impl SharedStore {
             async move { Ok((blob, shared.size_of(blob, REUPLOAD_AFTER).await?)) }
         };
         for_each_concurrent(MAX_CONCURRENCY, blobs, stat, |(blob, size)| {
-            missing.extend(size.is_none().then_some(blob));
+            if size.is_none() {
+                missing.push(blob);
+            }
             Ok(())
         })
         .await?;
@@ -261,11 +281,15 @@ impl SharedStore {
     /// arrived are kept.
     pub async fn fetch(&self, into: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         let mut writer = into.writer()?;
-        let fetched = match self.fetch_into(&mut writer, blobs).await {
-            Err(error) => self.require_mounted().await.and(Err(error)),
-            fetched => fetched,
-        };
-        fetched.and(writer.commit())
+        let mut fetched = self.fetch_into(&mut writer, blobs).await;
+        if fetched.is_err()
+            && let Err(not_mounted) = self.require_mounted().await
+        {
+            fetched = Err(not_mounted);
+        }
+        let committed = writer.commit();
+        fetched?;
+        committed
     }
 
     async fn fetch_into(&self, writer: &mut BlobWriter<'_>, blobs: &[Digest]) -> Result<(), Error> {
@@ -285,7 +309,10 @@ impl SharedStore {
         let fetch = |blob: Digest| {
             let shared = self.clone();
             let path = large[&blob].clone();
-            async move { shared.fetch_large(blob, path).await.map(|()| blob) }
+            async move {
+                shared.fetch_large(blob, path).await?;
+                Ok(blob)
+            }
         };
 
         let blobs: Vec<Digest> = large.keys().copied().collect();
@@ -299,8 +326,11 @@ impl SharedStore {
     /// Downloads a part of a blob, which cannot be verified.
     pub async fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
         let length = range.end - range.start;
-        let part = self.store.get_range(&self.key(blob), range).await;
-        let part = part.map_err(|error| self.read_error(blob, &error))?;
+        let part = self
+            .store
+            .get_range(&self.key(blob), range)
+            .await
+            .map_err(|error| self.read_error(blob, &error))?;
         if part.len() as u64 == length {
             Ok(part.into())
         } else {
@@ -326,12 +356,8 @@ impl SharedStore {
             .join(namespace.as_str());
         let mut objects = self.store.list(Some(&prefix));
         while let Some(object) = objects.next().await {
-            self.delete(
-                &object
-                    .map_err(|error| self.error("listing", &error))?
-                    .location,
-            )
-            .await?;
+            let object = object.map_err(|error| self.error("listing", &error))?;
+            self.delete(&object.location).await?;
         }
         self.require_mounted().await
     }
@@ -393,14 +419,14 @@ impl SharedStore {
         Ok(None)
     }
 
-    /// Uploads a file. The outer error comes from reading the local file.
-    async fn write(&self, key: &Key, path: &Path) -> Result<Result<(), StoreError>, Error> {
+    /// Uploads a file. An error means that the local file cannot be read.
+    async fn write(&self, key: &Key, path: &Path) -> Result<UploadOutcome, Error> {
         let read_error = |error| Error::storage("read", path, &error);
         if fs::metadata(path).map_err(read_error)?.len() > PART_BYTES {
             return self.write_parts(key, path).await;
         }
         let bytes = fs::read(path).map_err(read_error)?;
-        Ok(self.store.put(key, bytes.into()).await.map(|_| ()))
+        Ok(self.store.put(key, bytes.into()).await.into())
     }
 
     /// Every request that fails passes through here, and is counted.
@@ -476,14 +502,19 @@ impl SharedStore {
             let written = self
                 .while_mounted(self.write_blob(&key, path, size))
                 .await?;
-            match written.map_err(|error| self.error("writing", &error)) {
-                Ok(()) => {
+            match written {
+                UploadOutcome::Stored => {
                     if self.size_of(blob, Duration::MAX).await? == Some(size) {
                         return Ok(attempt == 1);
                     }
                 }
-                Err(error) if error.code == Code::Unreachable => last = Some(error),
-                Err(error) => return Err(error),
+                UploadOutcome::Failed(cause) => {
+                    let error = self.error("writing", &cause);
+                    if error.code != Code::Unreachable {
+                        return Err(error);
+                    }
+                    last = Some(error);
+                }
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -573,7 +604,9 @@ impl SharedStore {
             async move { Ok((blob, shared.size_of(blob, Duration::MAX).await?)) }
         };
         for_each_concurrent(MAX_CONCURRENCY, blobs, stat, |(blob, size)| {
-            sizes.extend(size.map(|size| (blob, size)));
+            if let Some(size) = size {
+                sizes.push((blob, size));
+            }
             Ok(())
         })
         .await?;
@@ -584,10 +617,10 @@ impl SharedStore {
     pub fn put_files_blocking(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            .build();
-        let runtime = runtime.map_err(|error| {
-            Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
-        })?;
+            .build()
+            .map_err(|error| {
+                Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
+            })?;
         runtime.block_on(self.put_files(files))
     }
 
@@ -597,7 +630,9 @@ impl SharedStore {
             let written = self
                 .while_mounted(self.write(&self.file_key(name), path))
                 .await?;
-            written.map_err(|error| self.error("writing", &error))?;
+            if let UploadOutcome::Failed(error) = written {
+                return Err(self.error("writing", &error));
+            }
         }
         Ok(())
     }
@@ -642,12 +677,17 @@ impl SharedStore {
             if offset.as_ref().is_some_and(|offset| file <= *offset) {
                 continue;
             }
-            let parts = file.prefix_match(&directory).into_iter().flatten();
-            let parts: Vec<_> = parts.map(|part| part.as_ref().to_owned()).collect();
+            let parts: Vec<_> = file
+                .prefix_match(&directory)
+                .into_iter()
+                .flatten()
+                .map(|part| part.as_ref().to_owned())
+                .collect();
             names.push((parts.join("/"), size));
         }
         names.sort();
-        self.require_mounted().await.map(|()| names)
+        self.require_mounted().await?;
+        Ok(names)
     }
 
     pub async fn get_file(&self, name: &str, path: &Path) -> Result<(), Error> {
@@ -665,7 +705,10 @@ impl SharedStore {
     pub async fn get_bytes_if_exists(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         match async { self.store.get(&self.file_key(name)).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes.into())),
-            Err(StoreError::NotFound { .. }) => self.require_mounted().await.map(|()| None),
+            Err(StoreError::NotFound { .. }) => {
+                self.require_mounted().await?;
+                Ok(None)
+            }
             Err(error) => Err(self.error("reading", &error)),
         }
     }
@@ -686,7 +729,8 @@ impl SharedStore {
                 format!("{} returned only a part of {name}", self.url),
             )),
             Err(error @ StoreError::NotFound { .. }) if !errors::is_missing_bucket(&error) => {
-                self.require_mounted().await.map(|()| None)
+                self.require_mounted().await?;
+                Ok(None)
             }
             Err(error) => Err(self.error("reading", &error)),
         }

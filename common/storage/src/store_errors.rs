@@ -76,18 +76,17 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
 
     let credentials_help = provider.map_or(HELP_DIRECTORY, Provider::credentials_help);
     let denied_message = || format!("access denied while {operation} objects in {url}");
+    let os_error_kind = os_error(error).map(io::Error::kind);
     match error {
-        _ if os_error(error).is_some_and(|source| source.kind() == ErrorKind::PermissionDenied) => {
+        _ if os_error_kind == Some(ErrorKind::PermissionDenied) => {
             error_with(Code::Forbidden, denied_message())
                 .with_help("run the command as the store's owner, or change the permissions")
         }
-        _ if os_error(error).is_some_and(|source| source.kind() == ErrorKind::StorageFull) => {
+        _ if os_error_kind == Some(ErrorKind::StorageFull) => {
             error_with(Code::Unreachable, format!("{url} is full"))
                 .with_help("free up space in the store")
         }
-        _ if os_error(error)
-            .is_some_and(|source| source.kind() == ErrorKind::ReadOnlyFilesystem) =>
-        {
+        _ if os_error_kind == Some(ErrorKind::ReadOnlyFilesystem) => {
             error_with(Code::Unreachable, format!("{url} is read-only")).with_help(HELP_DIRECTORY)
         }
         StoreError::PermissionDenied { .. } => {

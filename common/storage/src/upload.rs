@@ -42,14 +42,15 @@ pub fn copy_blobs(
     blobs: &[Digest],
     sink: &mut dyn BlobSink,
 ) -> Result<(), Error> {
-    sink.missing(blobs)?.into_iter().try_for_each(|blob| {
+    for blob in sink.missing(blobs)? {
         let file = from.read(blob)?;
         let path = from.path(blob);
         let metadata = file
             .metadata()
             .map_err(|error| Error::storage("read", &path, &error))?;
-        sink.put_hashed(blob, metadata.len(), file, &path)
-    })
+        sink.put_hashed(blob, metadata.len(), file, &path)?;
+    }
+    Ok(())
 }
 
 /// Hashes a file up to its current length, which it returns too. A log may grow meanwhile.
@@ -75,9 +76,9 @@ struct MeteredReader<R, F> {
 
 impl<R: Read, F: FnMut(u64)> Read for MeteredReader<R, F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.inner
-            .read(buffer)
-            .inspect(|count| (self.on_read)(*count as u64))
+        let count = self.inner.read(buffer)?;
+        (self.on_read)(count as u64);
+        Ok(count)
     }
 }
 
@@ -130,7 +131,8 @@ impl BlobSink for StoreSink<'_> {
             on_read: self.on_progress,
         };
         let (blob, size) = self.batch.add_open_file(reader, path)?;
-        self.add_to_batch(size).map(|()| (blob, size))
+        self.add_to_batch(size)?;
+        Ok((blob, size))
     }
 }
 

@@ -100,9 +100,12 @@ impl Job for CompilePipeline {
             return Err(rejection_error(&compiled.diagnostics));
         };
 
-        let declared = declarations.parameters.iter();
-        let texts = declared.filter(|parameter| parameter.kind == ParameterKind::Text);
-        let texts: HashSet<&str> = texts.map(|parameter| parameter.name.as_str()).collect();
+        let texts: HashSet<&str> = declarations
+            .parameters
+            .iter()
+            .filter(|parameter| parameter.kind == ParameterKind::Text)
+            .map(|parameter| parameter.name.as_str())
+            .collect();
         let mut arguments = Vec::new();
         for (name, json) in &self.parameters {
             // The quotes of a JSON string would become part of a text.
@@ -134,14 +137,14 @@ impl Job for CompilePipeline {
 
 /// All errors at once, one line each.
 fn rejection_error(diagnostics: &Diagnostics) -> Error {
-    let error = Error::new(
+    let mut error = Error::new(
         Code::BadPipeline,
         "the pipeline is invalid; nothing was submitted",
     );
     let errors = diagnostics
         .iter()
         .filter(|diagnostic| diagnostic.severity == Severity::Error);
-    errors.fold(error, |error, diagnostic| {
+    for diagnostic in errors {
         let location = diagnostic
             .location
             .as_ref()
@@ -149,8 +152,9 @@ fn rejection_error(diagnostics: &Diagnostics) -> Error {
                 format!("{}:{}:{}: ", location.file, location.line, location.column)
             });
         let message = truncate_reason(&diagnostic.message);
-        error.with_detail(format!("{location}{}: {message}", diagnostic.code))
-    })
+        error = error.with_detail(format!("{location}{}: {message}", diagnostic.code));
+    }
+    error
 }
 
 /// Compiles a section that a step has generated to an encoded graph. See [`compile_section`].
@@ -183,10 +187,9 @@ impl Job for CompileSection {
             self.executor.clone(),
             self.cache_defaults.clone(),
             self.value_defaults.clone(),
-        );
-        Ok(graph::encode(
-            &graph.map_err(|error| invalid(&error.to_string()))?,
-        ))
+        )
+        .map_err(|error| invalid(&error.to_string()))?;
+        Ok(graph::encode(&graph))
     }
 }
 
@@ -308,16 +311,17 @@ impl Job for FindFalseConditions {
             scope.overlay = scope.overlay.with(name, 0, value.clone());
         }
         let no_catalog = large_value::no_catalog();
-        let is_false = |when: &String| {
+        let mut are_false = Vec::with_capacity(self.expressions.len());
+        for when in &self.expressions {
             let condition = Condition {
                 when: when.clone(),
                 parameters: context.conditions().used_parameters(when).select(&scope),
                 states: Vec::new(),
                 has_failure: false,
             };
-            condition.evaluate(context, &*no_catalog) == Ok(false)
-        };
-        Ok(self.expressions.iter().map(is_false).collect())
+            are_false.push(condition.evaluate(context, &*no_catalog) == Ok(false));
+        }
+        Ok(are_false)
     }
 }
 
@@ -388,13 +392,13 @@ impl Job for LayOutDiagram {
     const RESULT_BYTES_MAX: usize = 8 << 20;
 
     fn run(&self, _: &mut Context, _: &dyn BlobSource) -> Result<Diagram, Error> {
-        let graph = graph::decode(&self.graph);
-        let graph = graph.map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
+        let graph = graph::decode(&self.graph)
+            .map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
         Diagram::for_web_ui(&graph, &self.folded)
     }
 }
 
-/// A reason can quote a value of any size.
+/// Truncates the reason, which can quote a value of any size.
 fn invalid(reason: &str) -> Error {
     Error::new(Code::BadPipeline, truncate_reason(reason))
 }

@@ -39,7 +39,7 @@ const QUICK_LIMITS: Limits = Limits {
 const QUICK_REQUESTS_WAITING_MAX: usize = 128;
 const LARGE_REQUESTS_WAITING_MAX: usize = 8;
 
-// These are static because the memory that they protect is that of the whole daemon.
+// These are static because they bound the memory of the whole daemon.
 static QUICK_LANE: Turns = Turns::new(QUICK_PROCESSES_MAX);
 static IDLE_PROCESSES: Mutex<Vec<Process>> = Mutex::new(Vec::new());
 static LARGE_LANE: Turns = Turns::new(1);
@@ -97,7 +97,7 @@ impl Evaluator {
 
     /// `blobs` has the large values and the listings that the job may read.
     pub fn run<J: Job>(&self, job: &J, blobs: &dyn BlobSource) -> Result<J::Output, Error> {
-        // The decision that has caused a panic would be asked of the next leader, too.
+        // A panic must not end the daemon: the next leader would run the same job, and end too.
         isolated(|| {
             if self.mode == Mode::InProcess {
                 return job.run(&mut Context::default(), blobs);

@@ -62,7 +62,7 @@ pub struct Process {
 impl Process {
     pub fn start() -> Result<Process, Error> {
         let mut process = Process::spawn().map_err(|error| unavailable("cannot start", &error))?;
-        // Until then, no limit of a job applies.
+        // Wait for the child, so that a failed start is not mistaken for a job exceeding a limit.
         match protocol::read(&mut process.socket) {
             Ok(Message::Ready) => Ok(process),
             _ => Err(unavailable("cannot start", &"it has exited")),
@@ -73,21 +73,20 @@ impl Process {
         let (socket, child_socket) = UnixStream::pair()?;
         socket.set_read_timeout(Some(SILENCE_TIMEOUT))?;
         socket.set_write_timeout(Some(SILENCE_TIMEOUT))?;
-        let child = Command::new(
-            PROGRAM
-                .get()
-                .map_or(Path::new(THIS_PROGRAM), PathBuf::as_path),
-        )
-        .arg0(PROCESS_NAME)
-        .arg(ARGUMENT)
-        // Printing a backtrace needs the memory that has just run out.
-        .env_remove("RUST_BACKTRACE")
-        // Ctrl-C is for the daemon, which may still have conditions of finalizers to evaluate.
-        .process_group(0)
-        .stdin(OwnedFd::from(child_socket))
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()?;
+        let program = PROGRAM
+            .get()
+            .map_or(Path::new(THIS_PROGRAM), PathBuf::as_path);
+        let child = Command::new(program)
+            .arg0(PROCESS_NAME)
+            .arg(ARGUMENT)
+            // Printing a backtrace needs the memory that has just run out.
+            .env_remove("RUST_BACKTRACE")
+            // Ctrl-C is for the daemon, which may still have conditions of finalizers to evaluate.
+            .process_group(0)
+            .stdin(OwnedFd::from(child_socket))
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()?;
         Ok(Process {
             child,
             socket: BufReader::new(socket),

@@ -181,15 +181,18 @@ impl Autoscaler {
         jobs: &ActiveJobs,
         workers: &[v1::WorkerSummary],
     ) -> Result<(), Error> {
-        let mut orphaned = workers.iter().filter(|worker| {
-            self.policy.group().owns(&worker.name)
+        for worker in workers {
+            let is_orphaned = self.policy.group().owns(&worker.name)
                 && !jobs.contains_key(&worker.name)
                 && !matches!(
                     worker.status(),
                     WorkerStatus::Ready | WorkerStatus::Unhealthy
-                )
-        });
-        orphaned.try_for_each(|worker| self.client.remove_worker(&worker.worker_id))
+                );
+            if is_orphaned {
+                self.client.remove_worker(&worker.worker_id)?;
+            }
+        }
+        Ok(())
     }
 
     fn demand(&self) -> Result<Vec<Demand>, Error> {

@@ -25,9 +25,9 @@ pub struct Job {
 impl Job {
     /// `2 CPUs and 1 GPU for 1h5m`
     pub fn describe_size(&self) -> String {
-        let amounts = [(GPUS, self.gpus), (MEMORY, self.memory_mib << 20)];
-        let amounts = amounts.into_iter().filter(|(_, amount)| *amount > 0);
-        let amounts = amounts
+        let amounts = [(GPUS, self.gpus), (MEMORY, self.memory_mib << 20)]
+            .into_iter()
+            .filter(|(_, amount)| *amount > 0)
             .map(|(name, amount)| (name.to_owned(), amount))
             .collect();
         let placement = Placement {
@@ -35,10 +35,9 @@ impl Job {
             ..Placement::default()
         };
         let mut size = format_requirements(self.cpus * 1_000, &placement);
-        size.extend(
-            self.time_limit
-                .map(|limit| format!(" for {}", format_span_short(limit))),
-        );
+        if let Some(limit) = self.time_limit {
+            size += &format!(" for {}", format_span_short(limit));
+        }
         size
     }
 }
@@ -80,17 +79,16 @@ impl WorkerTemplate {
             ("--exit-when-idle", seconds(self.idle_timeout)),
             ("--max-lifetime", seconds(self.lifetime)),
         ];
-        flags.extend(job.time_limit.map(|limit| ("--ends-in", seconds(limit))));
-        flags.extend(
-            self.token_file
-                .iter()
-                .map(|file| ("--token-file", file.clone())),
-        );
-        flags.extend(
-            self.labels
-                .iter()
-                .map(|(key, value)| ("--label", format!("{key}={value}"))),
-        );
+        if let Some(limit) = job.time_limit {
+            flags.push(("--ends-in", seconds(limit)));
+        }
+        if let Some(file) = &self.token_file {
+            flags.push(("--token-file", file.clone()));
+        }
+        for (key, value) in &self.labels {
+            flags.push(("--label", format!("{key}={value}")));
+        }
+
         let granted = |value: &String| format!("{}:{value}", self.namespace);
         if self.namespace.is_default() {
             flags.extend(self.secrets.iter().map(|name| ("--secret", name.clone())));
@@ -101,30 +99,28 @@ impl WorkerTemplate {
             }
         }
 
-        flags.extend(
-            self.writable_paths
-                .iter()
-                .map(|path| ("--allow-write", granted(path))),
-        );
-        flags.extend(
-            self.resources
-                .iter()
-                .map(|(name, amount)| ("--resource", format!("{name}={amount}"))),
-        );
-        let arguments = flags
-            .into_iter()
-            .flat_map(|(flag, value)| [flag.to_owned(), value]);
-        std::iter::once("worker".to_owned())
-            .chain(arguments)
-            .collect()
+        for path in &self.writable_paths {
+            flags.push(("--allow-write", granted(path)));
+        }
+        for (name, amount) in &self.resources {
+            flags.push(("--resource", format!("{name}={amount}")));
+        }
+
+        let mut arguments = vec!["worker".to_owned()];
+        for (flag, value) in flags {
+            arguments.extend([flag.to_owned(), value]);
+        }
+        arguments
     }
 
     /// The job script, which removes the worker's data when it exits. `extra` are additional worker
     /// arguments, in shell syntax.
     pub(crate) fn script(&self, job: &Job, extra: &str) -> String {
         let arguments = self.arguments(job);
-        let command = std::iter::once(&self.program).chain(&arguments);
-        let command: Vec<String> = command.map(|argument| shell_quote(argument)).collect();
+        let command: Vec<String> = std::iter::once(&self.program)
+            .chain(&arguments)
+            .map(|argument| shell_quote(argument))
+            .collect();
         format!(
             r#"#!/bin/sh
 data=$(mktemp -d) || exit 1

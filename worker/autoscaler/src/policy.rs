@@ -97,13 +97,12 @@ pub struct ScalingReview {
 
 impl ScalingPolicy {
     pub fn new(group: ScalingGroup) -> Self {
-        let (pending, backoffs, size_limits) = Default::default();
         ScalingPolicy {
             group,
             previous_demand: None,
-            pending,
-            backoffs,
-            size_limits,
+            pending: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
+            size_limits: BTreeMap::new(),
         }
     }
 
@@ -115,21 +114,18 @@ impl ScalingPolicy {
     pub fn review(&mut self, now: BootTime, observed: &Observation) -> ScalingReview {
         if self.previous_demand.is_none() {
             // Adopt the jobs that an earlier autoscaler submitted.
-            let is_unproven = |job: &&String| {
-                observed
-                    .workers
-                    .get(*job)
-                    .is_none_or(|worker| worker.is_idle)
-            };
-            let jobs = observed.jobs.keys().filter(is_unproven);
-            self.pending.extend(jobs.map(|job| (job.clone(), now)));
+            for job in observed.jobs.keys() {
+                let worker = observed.workers.get(job);
+                if worker.is_none_or(|worker| worker.is_idle) {
+                    self.pending.insert(job.clone(), now);
+                }
+            }
         }
 
         let unsatisfiable = observed
             .demand
             .iter()
-            .filter(|demand| !self.group.satisfies(&demand.placement));
-        let unsatisfiable = unsatisfiable
+            .filter(|demand| !self.group.satisfies(&demand.placement))
             .map(|demand| format_requirements(demand.cpu_millis, &demand.placement))
             .collect();
 
@@ -266,12 +262,14 @@ impl ScalingPolicy {
         observed: &Observation,
     ) -> Vec<(String, Option<String>)> {
         let timeout = self.group.start_timeout;
-        let jobs = self.pending.iter().filter_map(|(job, since)| {
+        let mut stuck_jobs = Vec::new();
+        for (job, since) in &self.pending {
             let reason = observed.jobs.get(job).cloned().flatten();
             let is_late = timeout.is_some_and(|timeout| now >= *since + timeout);
-            (reason.is_some() || is_late).then(|| (job.clone(), reason))
-        });
-        let stuck_jobs: Vec<_> = jobs.collect();
+            if reason.is_some() || is_late {
+                stuck_jobs.push((job.clone(), reason));
+            }
+        }
         for demand in &observed.demand {
             let class = self.group.prefix(demand);
             if stuck_jobs
@@ -327,10 +325,11 @@ impl JoinedWorker {
             });
         }
 
-        let (remaining, limit) = self
-            .ends_in
-            .zip(demand.time_limit)
-            .filter(|(remaining, limit)| remaining < limit)?;
+        let remaining = self.ends_in?;
+        let limit = demand.time_limit?;
+        if remaining >= limit {
+            return None;
+        }
         let remaining = format_span_short(remaining);
         let limit = format_span_short(limit);
         Some(format!(
@@ -354,7 +353,9 @@ impl ScalingGroup {
     /// autoscaler recognizes the jobs of an earlier one.
     fn prefix(&self, demand: &Demand) -> String {
         let mut needs = format_requirements(demand.cpu_millis, &demand.placement);
-        needs.extend(demand.time_limit.map(|limit| format!(" for {}", limit.0)));
+        if let Some(limit) = demand.time_limit {
+            needs += &format!(" for {}", limit.0);
+        }
         format!(
             "{}-{}-",
             self.name,

@@ -31,13 +31,12 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub fn new(capacity_millis: u32) -> Self {
-        let (tenant_millis, waiting, parked) = Default::default();
         Admission {
             capacity_millis,
             dispatched_millis: 0,
-            tenant_millis,
-            waiting,
-            parked,
+            tenant_millis: BTreeMap::new(),
+            waiting: BTreeMap::new(),
+            parked: BTreeMap::new(),
         }
     }
 
@@ -64,28 +63,8 @@ impl Admission {
     /// once: if the supervisor dies, a trial queued there counts as started, and the deadline of an
     /// exclusive one may pass while it waits.
     pub fn next(&mut self, is_eligible: impl Fn(&StartTrial) -> bool) -> Option<StartTrial> {
-        let fits = |start: &StartTrial| {
-            let request = self.capped_request(start.task.resources.cpu_millis);
-            let own_millis = self
-                .tenant_millis
-                .get(&start.tenant())
-                .copied()
-                .unwrap_or(0);
-            let is_shared = own_millis < self.dispatched_millis;
-            let oversubscription = if is_shared || !start.task.guarantees.is_none() {
-                1
-            } else if start.code_snapshot.is_some() || !start.task.catalog.is_empty() {
-                // One workspace is made while another trial runs; more would only take space.
-                2
-            } else {
-                1 + SUPERVISOR_QUEUE_FACTOR
-            };
-            let limit = u64::from(self.capacity_millis) * u64::from(oversubscription);
-            request == 0 || self.dispatched_millis + request <= limit
-        };
-
         let first = self.waiting.values().find(|start| is_eligible(start))?;
-        let fence = if fits(first) {
+        let fence = if self.fits(first) {
             first.fence
         } else {
             let mut eligible = self.waiting.values().filter(|start| is_eligible(start));
@@ -97,6 +76,27 @@ impl Admission {
         let start = self.waiting.remove(&fence)?;
         self.charge(start.tenant(), start.task.resources.cpu_millis);
         Some(start)
+    }
+
+    /// Whether the supervisor has room for the trial, on its CPUs or in its queue.
+    fn fits(&self, start: &StartTrial) -> bool {
+        let request = self.capped_request(start.task.resources.cpu_millis);
+        let own_millis = self
+            .tenant_millis
+            .get(&start.tenant())
+            .copied()
+            .unwrap_or(0);
+        let is_shared = own_millis < self.dispatched_millis;
+        let oversubscription = if is_shared || !start.task.guarantees.is_none() {
+            1
+        } else if start.code_snapshot.is_some() || !start.task.catalog.is_empty() {
+            // One workspace is made while another trial runs; more would only take space.
+            2
+        } else {
+            1 + SUPERVISOR_QUEUE_FACTOR
+        };
+        let limit = u64::from(self.capacity_millis) * u64::from(oversubscription);
+        request == 0 || self.dispatched_millis + request <= limit
     }
 
     /// Charges CPUs, also for a process that an earlier daemon of this worker left running.

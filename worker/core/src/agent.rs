@@ -148,11 +148,13 @@ impl Agent {
 
     /// Every fence that the leader has not acknowledged, as a hello lists them.
     pub fn fences(&self) -> Vec<HeldFence> {
-        let held = |(fence, lease): (Fence, &Lease)| HeldFence {
-            fence,
-            state: lease.phase.as_held(),
-        };
-        self.fences.iter().map(held).collect()
+        self.fences
+            .iter()
+            .map(|(fence, lease)| HeldFence {
+                fence,
+                state: lease.phase.as_held(),
+            })
+            .collect()
     }
 
     /// Whether every outcome was answered and no trial waits or runs.
@@ -415,7 +417,10 @@ impl Agent {
                 .fences
                 .get(*fence)
                 .is_some_and(|lease| lease.phase.has_ended());
-            let Some(lease) = has_ended.then(|| self.fences.remove(*fence)).flatten() else {
+            if !has_ended {
+                return false;
+            }
+            let Some(lease) = self.fences.remove(*fence) else {
                 return false;
             };
             if let Some(function) = lease.resident {
@@ -502,14 +507,7 @@ impl Agent {
     /// Drops the queue without a report: the newer incarnation's hello has ended those leases.
     fn become_stale(&mut self) {
         self.is_stale = true;
-        let queued = |lease: &Lease| matches!(lease.phase, LeasePhase::Queued);
-        let queued: Vec<Fence> = self
-            .fences
-            .iter()
-            .filter(|(_, lease)| queued(lease))
-            .map(|(fence, _)| fence)
-            .collect();
-        for fence in queued {
+        for fence in self.fences.queued() {
             self.admission.remove(fence);
             self.fences.remove(fence);
         }
@@ -577,11 +575,7 @@ impl Agent {
     #[cfg(any(test, debug_assertions))]
     pub fn check(&self) {
         self.fences.check();
-        let queued = self
-            .fences
-            .iter()
-            .filter(|(_, lease)| matches!(lease.phase, LeasePhase::Queued));
-        let queued: Vec<Fence> = queued.map(|(fence, _)| fence).collect();
+        let queued = self.fences.queued();
         let running = self.fences.iter().filter(|(_, lease)| lease.is_running());
         self.admission
             .check(&queued, running.map(|(_, lease)| lease.cpu_millis));

@@ -36,6 +36,13 @@ pub struct DiskUse {
     pub before: FileSystemStats,
 }
 
+/// A step's use of the resource that is short: bytes or inodes.
+struct Consumption {
+    written: u64,
+    /// What the whole disk has lost since the step started.
+    lost: u64,
+}
+
 /// The default of `--min-free-space` for a disk of this size.
 pub fn default_min_free_bytes(total_bytes: u64) -> u64 {
     MIN_FREE_BYTES.min(total_bytes / DEFAULT_DIVISOR)
@@ -61,21 +68,6 @@ impl FileSystemStats {
     /// more than is left, and the disk must have enough without it. Together, `steps` must account
     /// for half of what the disk has lost since it started: else something else is filling it.
     pub fn culprit(&self, shortage: DiskShortage, steps: &[DiskUse]) -> Option<usize> {
-        // What a step has written, and what the disk has lost since its start.
-        let amounts = |step: &DiskUse| match shortage {
-            DiskShortage::NoInodes => {
-                let inodes = step.before.free_inodes.zip(self.free_inodes);
-                (
-                    step.files,
-                    inodes.map_or(0, |(before, now)| before.saturating_sub(now)),
-                )
-            }
-            _ => (
-                step.bytes,
-                step.before.free_bytes.saturating_sub(self.free_bytes),
-            ),
-        };
-
         let minimum = match shortage {
             DiskShortage::LowSpace { min_free_bytes } => min_free_bytes
                 .saturating_sub(self.free_bytes)
@@ -84,13 +76,28 @@ impl FileSystemStats {
             DiskShortage::ReadOnly => return None,
         };
 
-        let total: u64 = steps.iter().map(|step| amounts(step).0).sum();
-        let (index, (written, lost)) = steps
-            .iter()
-            .map(amounts)
+        let consumptions = steps.iter().map(|step| self.consumption(shortage, step));
+        let total: u64 = consumptions.clone().map(|step| step.written).sum();
+        let (index, largest) = consumptions
             .enumerate()
-            .max_by_key(|(_, amounts)| *amounts)?;
-        (written >= minimum && total >= lost / 2).then_some(index)
+            .max_by_key(|(_, step)| (step.written, step.lost))?;
+        (largest.written >= minimum && total >= largest.lost / 2).then_some(index)
+    }
+
+    fn consumption(&self, shortage: DiskShortage, step: &DiskUse) -> Consumption {
+        match shortage {
+            DiskShortage::NoInodes => {
+                let inodes = step.before.free_inodes.zip(self.free_inodes);
+                Consumption {
+                    written: step.files,
+                    lost: inodes.map_or(0, |(before, now)| before.saturating_sub(now)),
+                }
+            }
+            _ => Consumption {
+                written: step.bytes,
+                lost: step.before.free_bytes.saturating_sub(self.free_bytes),
+            },
+        }
     }
 
     /// The bytes of caches to evict: up to twice the minimum, so that the next step does not cross

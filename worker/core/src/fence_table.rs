@@ -167,6 +167,14 @@ impl FenceTable {
         self.leases.iter_mut().map(|(fence, lease)| (*fence, lease))
     }
 
+    /// The fences of the trials that have not been dispatched yet, in order.
+    pub fn queued(&self) -> Vec<Fence> {
+        self.iter()
+            .filter(|(_, lease)| matches!(lease.phase, LeasePhase::Queued))
+            .map(|(fence, _)| fence)
+            .collect()
+    }
+
     /// Adds a fence. Returns false, and changes nothing, if the table has it already.
     pub fn insert(&mut self, fence: Fence, lease: Lease) -> bool {
         let std::collections::btree_map::Entry::Vacant(slot) = self.leases.entry(fence) else {

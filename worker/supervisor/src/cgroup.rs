@@ -73,7 +73,9 @@ impl Cgroup {
             pids,
             memory,
         };
-        cgroup.directories().try_for_each(fs::create_dir)?;
+        for directory in cgroup.directories() {
+            fs::create_dir(directory)?;
+        }
         if let Some(processes) = limits.processes {
             write(&cgroup.pids.join("pids.max"), processes)?;
         }
@@ -109,19 +111,24 @@ impl Cgroup {
             CgroupVersion::V1 => (None, "tasks"),
             CgroupVersion::V2 => (Some(File::open(&self.pids)?.into()), "cgroup.procs"),
         };
-        let open = |path: &PathBuf| File::options().write(true).open(path.join(members));
-        let files = self.directories().map(|path| open(path).map(OwnedFd::from));
+        let mut member_files = Vec::new();
+        for path in self.directories() {
+            let file = File::options().write(true).open(path.join(members))?;
+            member_files.push(OwnedFd::from(file));
+        }
         Ok(CgroupEntry {
             directory,
-            member_files: files.collect::<io::Result<_>>()?,
+            member_files,
         })
     }
 
     /// Moves a process here that already exists.
     pub(crate) fn add(&self, pid: Pid) -> io::Result<()> {
         let pid = pid.as_raw_nonzero();
-        self.directories()
-            .try_for_each(|directory| write(&directory.join("cgroup.procs"), pid))
+        for directory in self.directories() {
+            write(&directory.join("cgroup.procs"), pid)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn members(&self) -> Vec<u32> {
@@ -181,7 +188,7 @@ pub fn children(cgroup: &Path) -> impl Iterator<Item = PathBuf> + use<> {
         .map(|entry| entry.path())
 }
 
-/// Removes a cgroup, with those that its task has made in it. One with a process stays.
+/// Removes a cgroup and the cgroups below it, except any that still has a process.
 fn remove(cgroup: &Path) {
     if fs::remove_dir(cgroup).is_ok() {
         return;

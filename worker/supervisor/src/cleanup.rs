@@ -13,6 +13,7 @@ use crate::limits::{
 };
 use crate::procfs::{self, ProcessStat};
 use crate::protocol::{ExitCause, ProcessExit, Stream, Usage};
+use crate::sys::Reaped;
 use crate::task::{LeaderExit, Process};
 
 impl Supervisor {
@@ -133,21 +134,17 @@ impl Supervisor {
         }
 
         // A status is missing only if another thread reaped the process, and none does.
-        let exit = reap(&process.pidfd, process.fork.as_ref());
-        let exit = exit.unwrap_or((ProcessExit::Signal(0), Usage::default()));
+        let reaped = reap(&process.pidfd, process.fork.as_ref()).unwrap_or(Reaped {
+            exit: ProcessExit::Signal(0),
+            usage: Usage::default(),
+        });
         // Released first, so that the next task can start while the exit is reported.
         self.spawners.release(task.cpu_millis);
-        self.finish(slot, exit, leader_exit.at, now);
+        self.finish(slot, reaped, leader_exit.at, now);
     }
 
     /// Removes a task whose processes are all gone, and reports its exit.
-    pub(crate) fn finish(
-        &mut self,
-        slot: u32,
-        (exit, usage): (ProcessExit, Usage),
-        at_us: u64,
-        now: u64,
-    ) {
+    pub(crate) fn finish(&mut self, slot: u32, reaped: Reaped, at_us: u64, now: u64) {
         let Some(task) = self.tasks.remove(slot) else {
             return;
         };
@@ -161,7 +158,7 @@ impl Supervisor {
                 .as_ref()
                 .is_some_and(|resident| resident.has_unread());
         if !task.is_idle {
-            process.meter.observe(usage);
+            process.meter.observe(reaped.usage);
             if let Some(cause) = process.cgroup_breach() {
                 process.blame(cause);
             }
@@ -172,7 +169,7 @@ impl Supervisor {
             let end = if died_while_idle {
                 TaskEnd::Dequeued { fence: task.fence }
             } else {
-                TaskEnd::Exited(process.exited(task.fence, exit, at_us))
+                TaskEnd::Exited(process.exited(task.fence, reaped.exit, at_us))
             };
             self.report_end_by(end, flush_by);
         }

@@ -89,8 +89,7 @@ impl Supervisor {
                 cause,
             }
         });
-        let tasks = Event::TaskList(tasks.collect());
-        self.outgoing.push(&tasks);
+        self.outgoing.push(&Event::TaskList(tasks.collect()));
         self.outgoing.push_backlog();
         for exited in self.unacknowledged.values() {
             self.outgoing.push(&exited.event());
@@ -118,8 +117,7 @@ impl Supervisor {
     /// Stops exclusive tasks at their deadline: after it the coordinator may grant them to another
     /// worker.
     pub(crate) fn stop_overdue(&mut self, now: u64) {
-        let deadline_passed = || self.spawners.deadline().is_some_and(|at| at <= now);
-        if !self.tasks.has_exclusive() || !deadline_passed() {
+        if !self.tasks.has_exclusive() || self.spawners.deadline().is_none_or(|at| now < at) {
             return;
         }
         for slot in self.tasks.exclusive_slots() {
@@ -180,8 +178,8 @@ impl TaskEnd {
 /// Whether the peer runs as the user of this supervisor, or as root, which may have started it for
 /// another user. Connections of others are refused.
 fn is_trusted(control: &OwnedFd) -> bool {
-    let is_trusted = |uid: rustix::process::Uid| uid.is_root() || uid == rustix::process::geteuid();
-    socket_peercred(control).is_ok_and(|peer| is_trusted(peer.uid))
+    socket_peercred(control)
+        .is_ok_and(|peer| peer.uid.is_root() || peer.uid == rustix::process::geteuid())
 }
 
 #[cfg(test)]

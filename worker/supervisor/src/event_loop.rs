@@ -105,12 +105,20 @@ struct PollState {
     waker: Arc<OwnedFd>,
     finished: Vec<FinishedJob>,
     /// Pipes with data to read.
-    readable: VecDeque<(u32, u64, Stream)>,
+    readable: VecDeque<ReadablePipe>,
     buffer: Vec<u8>,
     next_orphan_sweep: u64,
     control_ready: bool,
     /// Whether epoll is watching for the control socket to become writable.
     awaits_writable: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ReadablePipe {
+    slot: u32,
+    /// Detects that the slot has gone to another task while the pipe was queued.
+    fence: u64,
+    stream: Stream,
 }
 
 /// Why the loop ended.
@@ -304,26 +312,23 @@ impl Supervisor {
             None
         };
         let deadline = exclusive.filter(|at| *at > now);
-        let next = [
-            finished,
-            orphans,
-            readable,
-            self.tasks.next_timer(),
-            self.outgoing.due(),
-        ];
         let samples = if self.tasks.is_empty() {
             None
         } else {
             self.watchdog.next_round()
         };
-        let next = next
-            .into_iter()
-            .chain([deadline, samples, self.reconnect_deadline]);
-        let wait = next
-            .flatten()
-            .min()?
-            .saturating_sub(now)
-            .min(POLL_TIMEOUT_MAX_US);
+        let wakeups = [
+            finished,
+            orphans,
+            readable,
+            self.tasks.next_timer(),
+            self.outgoing.due(),
+            deadline,
+            samples,
+            self.reconnect_deadline,
+        ];
+        let next = wakeups.into_iter().flatten().min()?;
+        let wait = next.saturating_sub(now).min(POLL_TIMEOUT_MAX_US);
         Some(Timespec {
             tv_sec: (wait / 1_000_000) as i64,
             tv_nsec: (wait % 1_000_000 * 1_000) as i64,
@@ -388,11 +393,11 @@ impl Supervisor {
                 JobOutcome::Running(spawned) => self.track(slot, spawned, now),
                 JobOutcome::Exited {
                     spawned,
-                    exit,
+                    reaped,
                     at_us,
                 } => {
                     self.report_start(slot, spawned, now);
-                    self.finish(slot, exit, at_us, now);
+                    self.finish(slot, reaped, at_us, now);
                 }
                 JobOutcome::SpawnFailed(failure) => self.report_spawn_failure(slot, failure),
                 JobOutcome::DeadlineTooClose => self.report_dequeued(slot),
@@ -411,10 +416,8 @@ impl Supervisor {
         let event = Event::Started(process.started(fence));
         let flush_by = now + LAZY_FLUSH_US;
         self.outgoing.push_lazily(&event, flush_by);
-        for (stream, bytes) in [Stream::Stdout, Stream::Stderr]
-            .into_iter()
-            .zip(&early_output)
-        {
+        for stream in [Stream::Stdout, Stream::Stderr] {
+            let bytes = &early_output[stream as usize];
             if !bytes.is_empty() {
                 let send = |event: &Event<'_>| self.outgoing.push_lazily(event, flush_by);
                 process.output.push(stream, bytes, send);
@@ -531,7 +534,11 @@ impl Supervisor {
         };
         let pipe = &mut process.pipes[stream as usize];
         if !std::mem::replace(&mut pipe.queued, true) {
-            self.polling.readable.push_back((slot, fence, stream));
+            self.polling.readable.push_back(ReadablePipe {
+                slot,
+                fence,
+                stream,
+            });
         }
     }
 
@@ -540,9 +547,14 @@ impl Supervisor {
             if self.outgoing.is_full() {
                 return;
             }
-            let Some((slot, fence, stream)) = self.polling.readable.pop_front() else {
+            let Some(pipe) = self.polling.readable.pop_front() else {
                 return;
             };
+            let ReadablePipe {
+                slot,
+                fence,
+                stream,
+            } = pipe;
 
             if self
                 .tasks
@@ -553,7 +565,7 @@ impl Supervisor {
             }
 
             match self.read_pipe(slot, stream, PIPE_READ_BYTES_MAX, now) {
-                PipeState::More => self.polling.readable.push_back((slot, fence, stream)),
+                PipeState::More => self.polling.readable.push_back(pipe),
                 PipeState::Empty => self.unqueue_pipe(slot, stream),
                 PipeState::Closed => self.clean_up(slot, now),
             }

@@ -139,9 +139,9 @@ impl ForkServers {
         servers.retain(|(other_key, state)| {
             let is_expired =
                 matches!(state, ServerState::Cold(last) if now > last + COLD_KEY_TTL_US);
-            if is_expired {
+            if is_expired && let Some(file) = other_key.modules_file() {
                 // Later pipelines can have other packages, which their first task records.
-                let _ = other_key.modules_file().map(rustix::fs::unlink);
+                let _ = rustix::fs::unlink(file);
             }
             !is_expired
         });
@@ -223,35 +223,48 @@ impl ForkServers {
     ) -> Option<Fork> {
         let forked = server
             .fork(job, directory, files)
-            .and_then(|(pid, channel)| {
-                let inherited_memory = if job.limits.memory.is_some() {
-                    unreclaimable_memory(raw_pid(pid))
-                } else {
-                    0
-                };
-
-                let forks = self.forks.clone();
-                let fork = Fork {
-                    pid,
-                    inherited_memory,
-                    server: server.clone(),
-                    forks,
-                };
-                lock(&self.forks).insert(raw_pid(pid));
-                if server.has_exited() {
-                    // The fork is never released, so it exits without running the task.
-                    return Err(Errno::CHILD);
-                }
-
-                // A fork that cannot be moved is left to the watchdog.
-                let _ = cgroup.map(|cgroup| cgroup.add(pid));
-                send(&channel, &[1], SendFlags::NOSIGNAL).map(|_| fork)
-            });
+            .and_then(|(pid, channel)| self.release(job, pid, &channel, &server, cgroup));
         if forked.is_err() {
             // The server exited because packages changed, or it is broken.
             server.kill();
         }
         forked.ok()
+    }
+
+    /// Registers a new fork, which waits on `channel`, and lets it run its task.
+    fn release(
+        &self,
+        job: &Job,
+        pid: Pid,
+        channel: &OwnedFd,
+        server: &Arc<ForkServer>,
+        cgroup: Option<&Cgroup>,
+    ) -> Result<Fork, Errno> {
+        let inherited_memory = if job.limits.memory.is_some() {
+            unreclaimable_memory(raw_pid(pid))
+        } else {
+            0
+        };
+
+        let forks = self.forks.clone();
+        let fork = Fork {
+            pid,
+            inherited_memory,
+            server: server.clone(),
+            forks,
+        };
+        lock(&self.forks).insert(raw_pid(pid));
+        if server.has_exited() {
+            // The fork is never released, so it exits without running the task.
+            return Err(Errno::CHILD);
+        }
+
+        // A fork that cannot be moved is left to the watchdog.
+        if let Some(cgroup) = cgroup {
+            let _ = cgroup.add(pid);
+        }
+        send(channel, &[1], SendFlags::NOSIGNAL)?;
+        Ok(fork)
     }
 }
 
@@ -381,7 +394,7 @@ impl ForkServer {
     }
 
     /// The exit status of a fork. The server reaps it after sending that, and then knows its usage.
-    fn exit_status(&self, pid: Pid) -> Result<(ProcessExit, Usage), Errno> {
+    fn exit_status(&self, pid: Pid) -> Result<sys::Reaped, Errno> {
         let _request = lock(&self.request_lock);
         let pid = pid.as_raw_nonzero().get();
         send(&self.control, &pid.to_ne_bytes(), SendFlags::NOSIGNAL)?;
@@ -393,14 +406,12 @@ impl ForkServer {
         };
 
         // After a missing response, later ones would be misread.
-        let usage = receive::<16>(&self.control).inspect_err(|_| self.kill());
-        Ok((
-            exit,
-            usage
-                .ok()
-                .and_then(|bytes| Usage::from_ne_bytes(&bytes))
-                .unwrap_or_default(),
-        ))
+        let usage = receive::<16>(&self.control)
+            .inspect_err(|_| self.kill())
+            .ok()
+            .and_then(|bytes| Usage::from_ne_bytes(&bytes))
+            .unwrap_or_default();
+        Ok(sys::Reaped { exit, usage })
     }
 
     /// Kills and reaps the process.
@@ -419,7 +430,7 @@ impl Drop for ForkServer {
 impl Fork {
     /// Waits for the exit, and lets the server reap the process. An error means that the server is
     /// gone and the process now belongs to this supervisor.
-    pub fn wait(&self) -> Result<(ProcessExit, Usage), Errno> {
+    pub fn wait(&self) -> Result<sys::Reaped, Errno> {
         self.server
             .exit_status(self.pid)
             .inspect_err(|_| self.server.kill())
@@ -433,7 +444,7 @@ impl Drop for Fork {
 }
 
 /// Reaps the main process of a task, which has ended. Afterwards its pid may be reused.
-pub fn reap(pidfd: &OwnedFd, fork: Option<&Fork>) -> Option<(ProcessExit, Usage)> {
+pub fn reap(pidfd: &OwnedFd, fork: Option<&Fork>) -> Option<sys::Reaped> {
     fork.and_then(|fork| fork.wait().ok())
         .or_else(|| sys::reap(pidfd))
 }

@@ -89,8 +89,14 @@ impl Guard {
 struct GuardedTrial {
     mark: Vec<u8>,
     fence: u64,
-    /// Pid and start time of its main process; None before it has started.
-    leader: Option<(u32, u64)>,
+    /// None before the main process has started.
+    leader: Option<Leader>,
+}
+
+/// The main process of a trial. Its start time tells it from a later process with the same pid.
+struct Leader {
+    pid: u32,
+    start_ticks: u64,
 }
 
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
@@ -114,26 +120,30 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     loop {
         let found_any = guarded.kill();
         let elapsed_us = clock::boot_us().saturating_sub(started_at);
-        if elapsed_us >= SHUTDOWN_TIMEOUT_US || !found_any && elapsed_us >= GUARD_SEARCH_US {
+        let are_all_gone = !found_any && elapsed_us >= GUARD_SEARCH_US;
+        if are_all_gone || elapsed_us >= SHUTDOWN_TIMEOUT_US {
             return ExitCode::SUCCESS;
         }
         std::thread::sleep(Duration::from_micros(GUARD_POLL_INTERVAL_US));
     }
 }
 
-fn parse_leader(input: &[u8]) -> Option<(u32, u64)> {
+fn parse_leader(input: &[u8]) -> Option<Leader> {
     let (pid, rest) = input.split_first_chunk()?;
     let (ticks, _) = rest.split_first_chunk()?;
-    Some((u32::from_le_bytes(*pid), u64::from_le_bytes(*ticks)))
+    Some(Leader {
+        pid: u32::from_le_bytes(*pid),
+        start_ticks: u64::from_le_bytes(*ticks),
+    })
 }
 
 impl GuardedTrial {
     /// Kills all processes of the trial; false if there were none.
     fn kill(&self) -> bool {
         let mut found_any = false;
-        if let Some((pid, ticks)) = self.leader
+        if let Some(Leader { pid, start_ticks }) = self.leader
             && let Some(group) = procfs::to_pid(pid)
-            && procfs::stat(pid).is_some_and(|stat| stat.start_ticks == ticks && !stat.zombie)
+            && procfs::stat(pid).is_some_and(|stat| stat.start_ticks == start_ticks && !stat.zombie)
         {
             found_any = true;
             let _ = rustix::process::kill_process_group(group, Signal::KILL);

@@ -111,19 +111,14 @@ impl Chunk {
 
 impl TaskOutput {
     pub fn new(fence: u64, limit: u64, masks: Option<Masks>) -> Self {
-        let sent = [0; 2];
-        let omitted = [0; 2];
-        let position = 0;
-        let tail = VecDeque::new();
-        let tail_bytes = 0;
         TaskOutput {
             fence,
             limit,
-            sent,
-            omitted,
-            position,
-            tail,
-            tail_bytes,
+            sent: [0; 2],
+            omitted: [0; 2],
+            position: 0,
+            tail: VecDeque::new(),
+            tail_bytes: 0,
             masks,
         }
     }

@@ -70,8 +70,10 @@ pub fn stat(pid: u32) -> Option<ProcessStat> {
 /// Whether a blocked signal is pending for a process.
 pub fn is_pending(pid: u32, signal: Signal) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
-    let pending = pending.and_then(|digits| u128::from_str_radix(digits.trim(), 16).ok());
+    let pending = status
+        .lines()
+        .find_map(|line| line.strip_prefix("ShdPnd:"))
+        .and_then(|digits| u128::from_str_radix(digits.trim(), 16).ok());
     pending.is_some_and(|bits| bits >> (signal.as_raw() - 1) & 1 == 1)
 }
 
@@ -86,7 +88,7 @@ pub fn all_pids() -> impl Iterator<Item = u32> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     pub supervisor: Option<Vec<u8>>,
-    /// For a resident process and its descendants: that of its first trial.
+    /// For a resident process and its descendants: the fence of its first trial.
     pub fence: Option<u64>,
 }
 
@@ -104,8 +106,8 @@ pub fn marks_of(pid: u32) -> Marks {
 
     let fence = view
         .value_of(RESIDENT_VARIABLE)
-        .or_else(|| view.value_of(FENCE_VARIABLE));
-    let fence = fence.and_then(|text| std::str::from_utf8(text).ok());
+        .or_else(|| view.value_of(FENCE_VARIABLE))
+        .and_then(|text| std::str::from_utf8(text).ok());
     Marks {
         supervisor: view.value_of(MARK_VARIABLE).map(<[u8]>::to_vec),
         fence: fence.and_then(|text| text.parse().ok()),
@@ -148,8 +150,13 @@ impl Orphans {
             Some(list) => read_pids(list),
             None => scan_for_children(self.main_pid),
         };
-        let is_live_orphan = |pid: &u32| !is_leader(*pid) && !reap(*pid);
-        roots.into_iter().filter(is_live_orphan).collect()
+        let mut live = Vec::new();
+        for pid in roots {
+            if !is_leader(pid) && !reap(pid) {
+                live.push(pid);
+            }
+        }
+        live
     }
 }
 
@@ -160,11 +167,11 @@ pub fn tree(root: u32) -> Vec<u32> {
     let mut next = 0;
     while let Some(pid) = pids.get(next).copied() {
         next += 1;
-        pids.extend(
-            children(pid)
-                .into_iter()
-                .filter(|child| seen.insert(*child)),
-        );
+        for child in children(pid) {
+            if seen.insert(child) {
+                pids.push(child);
+            }
+        }
     }
     pids
 }

@@ -11,7 +11,7 @@ use crate::fork_servers::ForkKey;
 use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
 use crate::packed::PackedView;
-use crate::protocol::{Event, ExitCause, OnClose, Request, Spawn};
+use crate::protocol::{Event, ExitCause, FrameReader, OnClose, Request, Spawn};
 use crate::resident_processes::ResidentJob;
 use crate::spawn::{CgroupJob, Job, SpawnError};
 use crate::task::{StopRequest, Task};
@@ -34,22 +34,24 @@ impl Supervisor {
 
             // Moved out, because requests borrow from the buffer while they change `self`.
             let mut frames = std::mem::take(&mut self.frames);
-            let result = loop {
-                match frames.next_body().map(|body| body.map(Request::decode)) {
-                    Ok(None) => break Ok(()),
-                    Ok(Some(Ok(request))) => match self.handle_request(request, now) {
-                        Ok(()) => {}
-                        Err(()) => break Err(()),
-                    },
-                    Ok(Some(Err(error))) | Err(error) => {
-                        eprintln!("supervisor: the daemon sent {error}; killing all tasks");
-                        break Err(());
-                    }
-                }
-            };
+            let result = self.handle_frames(&mut frames, now);
             self.frames = frames;
             result?;
         }
+    }
+
+    /// Handles the requests in all complete frames.
+    fn handle_frames(&mut self, frames: &mut FrameReader, now: u64) -> Result<(), ()> {
+        while let Some(body) = frames.next_body().transpose() {
+            match body.and_then(Request::decode) {
+                Ok(request) => self.handle_request(request, now)?,
+                Err(error) => {
+                    eprintln!("supervisor: the daemon sent {error}; killing all tasks");
+                    return Err(());
+                }
+            }
+        }
+        Ok(())
     }
 
     fn handle_request(&mut self, request: Request<'_>, now: u64) -> Result<(), ()> {
@@ -75,7 +77,9 @@ impl Supervisor {
             }
             Request::RemoveEnvironment { id } => self.environments.remove(id),
             Request::Lock { fence, lock } => {
-                self.locks.extend(Lock::new(lock).map(|lock| (fence, lock)));
+                if let Some(lock) = Lock::new(lock) {
+                    self.locks.insert(fence, lock);
+                }
             }
             Request::Secrets { fence, values } => self.set_secrets(fence, values)?,
             Request::Fork {

@@ -151,19 +151,14 @@ impl Resident {
             job.argv.view()
         };
 
-        let shared = |environment| -> PackedView<'_> {
-            let is_same = Arc::ptr_eq(&self.environment, &job.environment);
-            if is_same {
-                PackedView::default()
-            } else {
-                Environment::entries(environment)
-            }
-        };
+        let mut old = [PackedView::default(), self.additions.view()];
+        let mut new = [PackedView::default(), job.additions.view()];
+        if !Arc::ptr_eq(&self.environment, &job.environment) {
+            old[0] = self.environment.entries();
+            new[0] = job.environment.entries();
+        }
+        let changes = changes(old, new);
 
-        let changes = changes(
-            [shared(&self.environment), self.additions.view()],
-            [shared(&job.environment), job.additions.view()],
-        );
         let count = format!("{}\0", argv.iter().count());
         let parts = [count.as_bytes(), argv.bytes(), changes.view().bytes()];
         let length: usize = parts.iter().map(|part| part.len()).sum();
@@ -192,17 +187,15 @@ impl Resident {
 
 /// What turns one environment into another: `name=value` sets a variable, and `name` removes one.
 fn changes(old: [PackedView<'_>; 2], new: [PackedView<'_>; 2]) -> PackedStrings {
-    let old = old
-        .into_iter()
-        .flat_map(PackedView::iter)
-        .map(|entry| entry.to_bytes());
-    let mut old: HashMap<&[u8], &[u8]> = old.map(|entry| (name_of(entry), entry)).collect();
-    let mut changes = PackedStrings::new();
-    for entry in new
+    let mut old: HashMap<&[u8], &[u8]> = old
         .into_iter()
         .flat_map(PackedView::iter)
         .map(|entry| entry.to_bytes())
-    {
+        .map(|entry| (name_of(entry), entry))
+        .collect();
+    let mut changes = PackedStrings::new();
+    for variable in new.into_iter().flat_map(PackedView::iter) {
+        let entry = variable.to_bytes();
         if old.remove(name_of(entry)) != Some(entry) {
             changes.push(entry);
         }
@@ -280,7 +273,7 @@ impl Supervisor {
             }
         };
 
-        // Otherwise the next task would be blamed.
+        // The cgroup outlives the task, so a breach that is not handled now would fail the next one.
         if let Some(cause) = process.cgroup_breach() {
             process.kill_above_limit(cause);
         }

@@ -129,9 +129,11 @@ impl SpawnContext {
         let files = self.inherited_files(job, &stdout_end, &stderr_end, resident.as_deref());
         let guard = self.start_guard(job)?;
 
-        // Without it the watchdog alone enforces the limits, as while systemd restarts the daemon.
-        let cgroup = job.cgroup.as_ref();
-        let cgroup = cgroup
+        // If the cgroup cannot be created, as while systemd restarts the daemon, the watchdog alone
+        // enforces the limits.
+        let cgroup = job
+            .cgroup
+            .as_ref()
             .and_then(|cgroup| Cgroup::create(&cgroup.parents, cgroup.fence, job.limits).ok());
 
         let wall_us = clock::wall_us();
@@ -291,8 +293,8 @@ impl SpawnContext {
                 let mut argv = PackedStrings::new();
                 argv.push(b"/bin/sh");
                 argv.push(program.to_bytes());
-                for argv0 in job.argv.view().iter().skip(1) {
-                    argv.push(argv0.to_bytes());
+                for argument in job.argv.view().iter().skip(1) {
+                    argv.push(argument.to_bytes());
                 }
                 start(c"/bin/sh", argv.view())
             }

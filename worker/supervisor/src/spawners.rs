@@ -16,10 +16,10 @@ use crate::fork_servers::{ForkServers, reap};
 use crate::limits::{EXCLUSIVE_MARGIN_US, EXTRA_SPAWN_THREADS, READ_BYTES};
 use crate::locks::Lock;
 use crate::procfs::Orphans;
-use crate::protocol::{ProcessExit, Usage};
 use crate::resident_processes::ResidentJob;
 use crate::spawn::{Job, SpawnContext, SpawnError, Spawned, abort_spawn};
 use crate::sync::lock;
+use crate::sys::Reaped;
 
 /// Result of a job.
 pub enum JobOutcome {
@@ -28,7 +28,7 @@ pub enum JobOutcome {
     /// The process has ended, its streams are closed, and it left no other process.
     Exited {
         spawned: Spawned,
-        exit: (ProcessExit, Usage),
+        reaped: Reaped,
         at_us: u64,
     },
     SpawnFailed(SpawnError),
@@ -73,7 +73,8 @@ struct Queue {
 }
 
 impl Queue {
-    /// The event loop takes such a job, since it has the idle processes.
+    /// The next job, if it is for a resident process. The event loop takes such jobs, since it
+    /// owns the idle processes.
     fn next_resident(&self) -> Option<ResidentJob> {
         self.cpu_queue.peek()?.resident
     }
@@ -358,16 +359,13 @@ impl Shared {
 
         // Processes that it left behind were reparented, so they are in the list of orphans.
         let is_complete = closed && self.orphans.is_empty();
-        let exit = if is_complete {
-            reap(&spawned.pidfd, spawned.fork.as_ref())
-        } else {
-            None
-        };
-
-        match exit {
-            Some(exit) => JobOutcome::Exited {
+        if !is_complete {
+            return JobOutcome::Running(spawned);
+        }
+        match reap(&spawned.pidfd, spawned.fork.as_ref()) {
+            Some(reaped) => JobOutcome::Exited {
                 spawned,
-                exit,
+                reaped,
                 at_us,
             },
             None => JobOutcome::Running(spawned),
@@ -390,8 +388,9 @@ impl Shared {
             outcome,
         });
 
-        // Otherwise the loop's timer fires before a CPU becomes idle.
-        if job.resident.is_some() || !is_running && !queue.cpu_queue.is_saturated() {
+        // With a saturated queue an exit can wait: the loop's timer fires before a CPU is idle.
+        let is_urgent_exit = !is_running && !queue.cpu_queue.is_saturated();
+        if job.resident.is_some() || is_urgent_exit {
             self.wake_loop();
         }
     }

@@ -234,9 +234,16 @@ fn last_errno() -> i32 {
         .unwrap_or(libc::EINVAL)
 }
 
+/// How a process has ended, and what it has used.
+#[derive(Debug, Clone, Copy)]
+pub struct Reaped {
+    pub exit: ProcessExit,
+    pub usage: Usage,
+}
+
 /// Reaps a child of this process that has ended. The usage includes the processes that it has
 /// waited for. Only the system call has that argument, not its wrapper in the C library.
-pub fn reap(pidfd: &OwnedFd) -> Option<(ProcessExit, Usage)> {
+pub fn reap(pidfd: &OwnedFd) -> Option<Reaped> {
     // SAFETY: zeros are valid for both structs, and the kernel writes nothing else. The fields of
     // `info` are those of SIGCHLD, or still zero.
     let (code, status, usage) = unsafe {
@@ -261,13 +268,13 @@ pub fn reap(pidfd: &OwnedFd) -> Option<(ProcessExit, Usage)> {
 
     let micros = |time: libc::timeval| time.tv_sec as u64 * 1_000_000 + time.tv_usec as u64;
     let cpu_us = micros(usage.ru_utime) + micros(usage.ru_stime);
-    Some((
+    Some(Reaped {
         exit,
-        Usage {
+        usage: Usage {
             cpu_us,
             peak_memory: (usage.ru_maxrss as u64) << 10,
         },
-    ))
+    })
 }
 
 /// Pointers to all strings, followed by a null pointer.

@@ -147,8 +147,9 @@ impl Supervisor {
     /// Applies the samples that have arrived, and asks for the next ones when they are due.
     pub(crate) fn watch_usage(&mut self, now: u64) {
         if let Ok(Findings { samples, cost_us }) = self.watchdog.findings.try_recv() {
-            let interval = cost_us.saturating_mul(SAMPLE_COST_FACTOR);
-            let interval = interval.clamp(SAMPLE_INTERVAL_US, SAMPLE_INTERVAL_MAX_US);
+            let interval = cost_us
+                .saturating_mul(SAMPLE_COST_FACTOR)
+                .clamp(SAMPLE_INTERVAL_US, SAMPLE_INTERVAL_MAX_US);
             self.watchdog.next_round = Some(now + interval);
             for (target, sample) in samples.iter() {
                 self.apply_sample(target, sample);
@@ -215,26 +216,51 @@ impl Supervisor {
     }
 }
 
+/// An orphaned process, with what links it to a task.
+struct Orphan {
+    pid: u32,
+    group: u32,
+    /// None unless the process has the mark of this supervisor.
+    fence: Option<u64>,
+}
+
+impl Orphan {
+    /// None if the process is gone.
+    fn inspect(pid: u32, supervisor_mark: &[u8]) -> Option<Orphan> {
+        let marks = procfs::marks_of(pid);
+        let is_ours = marks.supervisor.as_deref() == Some(supervisor_mark);
+        Some(Orphan {
+            pid,
+            group: procfs::stat(pid)?.group,
+            fence: if is_ours { marks.fence } else { None },
+        })
+    }
+
+    fn belongs_to(&self, target: &Target) -> bool {
+        self.group == target.leader || self.fence == Some(target.marked_fence)
+    }
+}
+
 impl Round {
     fn run(self) -> Findings {
         let started_us = clock::thread_cpu_us();
-        let owner_of = |pid: u32| {
-            let marks = procfs::marks_of(pid);
-            let is_ours = marks.supervisor.as_ref() == Some(&self.mark);
-            let fence = if is_ours { marks.fence } else { None };
-            Some((pid, procfs::stat(pid)?.group, fence))
-        };
+        let orphans: Vec<Orphan> = self
+            .orphans
+            .iter()
+            .filter_map(|pid| Orphan::inspect(*pid, &self.mark))
+            .collect();
 
-        let orphans: Vec<_> = self.orphans.iter().copied().filter_map(owner_of).collect();
-        let samples = self.targets.into_iter().map(|target| {
-            let own = orphans.iter().filter(|(_, group, fence)| {
-                *group == target.leader || *fence == Some(target.marked_fence)
-            });
-            let roots = [target.leader].into_iter().chain(own.map(|(pid, ..)| *pid));
-            let sample = sample(roots.collect(), target.limits, target.peak_memory);
-            (target, sample)
-        });
-        let samples = samples.collect();
+        let mut samples = Vec::with_capacity(self.targets.len());
+        for target in self.targets {
+            let mut roots = vec![target.leader];
+            for orphan in &orphans {
+                if orphan.belongs_to(&target) {
+                    roots.push(orphan.pid);
+                }
+            }
+            let sample = sample(roots, target.limits, target.peak_memory);
+            samples.push((target, sample));
+        }
         Findings {
             samples,
             cost_us: clock::thread_cpu_us().saturating_sub(started_us),
@@ -275,11 +301,11 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
             return sample;
         }
 
-        pids.extend(
-            procfs::children(pid)
-                .into_iter()
-                .filter(|child| seen.insert(*child)),
-        );
+        for child in procfs::children(pid) {
+            if seen.insert(child) {
+                pids.push(child);
+            }
+        }
     }
 
     // The truth lies between the largest process and the sum of all. Finding it means walking

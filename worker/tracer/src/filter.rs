@@ -12,7 +12,7 @@ use crate::calls::{self, Call};
 pub const ARCHITECTURE: u32 = 0xc000_003e;
 #[cfg(target_arch = "aarch64")]
 pub const ARCHITECTURE: u32 = 0xc000_00b7;
-/// No call has this one, so steps run but are never cached.
+/// No system call has this architecture, so steps run but are never cached.
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 pub const ARCHITECTURE: u32 = 0;
 
@@ -61,7 +61,7 @@ fn program() -> Vec<sock_filter> {
         load(offset_of!(libc::seccomp_data, nr)),
         jump(BPF_JGE, X32_CALLS, [0, 1]),
         trace,
-        // A ring opens files without system calls. Its users fall back to those.
+        // io_uring would open files unobserved. Refusing it makes programs use system calls.
         jump(BPF_JEQ, libc::SYS_io_uring_setup as u32, [0, 1]),
         finish(libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
     ];

@@ -45,8 +45,7 @@ impl Address {
     pub fn parse(bytes: &[u8]) -> Option<Address> {
         let (family, data) = bytes.split_first_chunk()?;
         let family = u16::from_ne_bytes(*family);
-        let port = || data.first_chunk().copied();
-        let port = || port().map(u16::from_be_bytes);
+        let port = || data.first_chunk().copied().map(u16::from_be_bytes);
         Some(match i32::from(family) {
             libc::AF_INET => {
                 Address::Internet((Ipv4Addr::from(*data.get(2..)?.first_chunk()?), port()?).into())
@@ -105,29 +104,36 @@ impl Network {
         }
     }
 
-    /// The kernel may have chosen the port, so only its tables know.
+    /// Whether one of the step's sockets is bound to this address. The kernel may have chosen the
+    /// port, so the socket is looked up in /proc.
     fn is_own(&self, thread: Tracee, address: SocketAddr) -> bool {
-        let port = format!(":{:04X}", address.port());
-        let is_own_socket = |line: &str| {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            fields.get(1).is_some_and(|local| local.ends_with(&port))
-                && fields
-                    .get(9)
-                    .and_then(|inode| inode.parse().ok())
-                    .is_some_and(|inode| self.bound.contains(&inode))
-        };
+        if self.bound.is_empty() {
+            return false;
+        }
+        let is_this_host = address.ip().is_loopback() || UdpSocket::bind((address.ip(), 0)).is_ok();
+        if !is_this_host {
+            return false;
+        }
 
-        let has_own_socket = |table: &str| {
-            fs::read_to_string(thread.proc_path(table))
-                .is_ok_and(|text| text.lines().any(is_own_socket))
+        let port = format!(":{:04X}", address.port());
+        for table in ["net/tcp", "net/tcp6", "net/udp", "net/udp6"] {
+            if let Ok(text) = fs::read_to_string(thread.proc_path(table))
+                && text.lines().any(|line| self.is_own_socket(line, &port))
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Whether a line of a socket table in /proc has one of the step's sockets on this port.
+    fn is_own_socket(&self, line: &str, port: &str) -> bool {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let (Some(local_address), Some(inode)) = (fields.get(1), fields.get(9)) else {
+            return false;
         };
-        let is_this_host =
-            || address.ip().is_loopback() || UdpSocket::bind((address.ip(), 0)).is_ok();
-        !self.bound.is_empty()
-            && is_this_host()
-            && ["net/tcp", "net/tcp6", "net/udp", "net/udp6"]
-                .into_iter()
-                .any(has_own_socket)
+        local_address.ends_with(port)
+            && inode.parse().is_ok_and(|inode| self.bound.contains(&inode))
     }
 
     pub fn connections(&self) -> BTreeSet<String> {

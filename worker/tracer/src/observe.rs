@@ -94,7 +94,7 @@ pub fn observe(
     };
     let mut accesses = BTreeMap::new();
     for (path, mut access) in report.accesses {
-        // Any other module is a file like all others.
+        // A module outside the project counts as an ordinary file that the step has read.
         if !path.as_path().starts_with(&layout.project) && access.module.take().is_some() {
             access.seen = Seen::Content;
         }
@@ -108,9 +108,9 @@ pub fn observe(
                 observed.doubts.push(Doubt::NotTraced(reason));
             }
         } else if layout.is_private(path.as_path()) {
-            observed
-                .private_reads
-                .extend((access.seen == Seen::Content).then(|| path.as_path().into()));
+            if access.seen == Seen::Content {
+                observed.private_reads.push(path.as_path().into());
+            }
         } else if layout.counts(path.as_path(), &access) {
             accesses.insert(path, access);
         }
@@ -122,10 +122,10 @@ pub fn observe(
         fresh: BTreeSet::new(),
         observed,
     };
-    for (path, access) in accesses
-        .iter()
-        .filter(|(path, _)| !is_sqlite_index(path, &accesses))
-    {
+    for (path, access) in &accesses {
+        if is_sqlite_index(path, &accesses) {
+            continue;
+        }
         match hashes.state(path.as_path()) {
             Ok((state, metadata)) => observer.add(path, access, Current { state, metadata }),
             Err(_) => observer.doubt(Doubt::ChangedWhileRunning, path),
@@ -161,27 +161,33 @@ impl Layout {
 
     fn counts(&self, path: &Path, access: &Access) -> bool {
         let inside = path.strip_prefix(&self.project).ok();
-        let is_noise = |name: &OsStr| {
-            name == BYTECODE_DIR
-                || RUNTIME_FILES
-                    .iter()
-                    .any(|prefix| name.as_bytes().starts_with(prefix.as_bytes()))
-        };
-
         let is_state = self.state.as_ref().is_some_and(|state| {
             path.starts_with(state) && !(inside.is_some() && self.project.starts_with(state))
         });
 
-        // The directories above the step's own differ between attempts, and always exist.
-        let is_above = |own: &PathBuf| own.starts_with(path);
-        let is_implied = || {
-            access.listing.is_none()
-                && (is_above(&self.project)
-                    || inside.is_none() && self.private.iter().any(is_above))
-        };
         let is_read = access.seen == Seen::Content && matches!(access.before, Found::File { .. });
-        !inside.unwrap_or(path).iter().any(is_noise) && (is_read || !is_state) && !is_implied()
+        if is_state && !is_read {
+            return false;
+        }
+        if inside.unwrap_or(path).iter().any(is_noise) {
+            return false;
+        }
+
+        // The directories above the step's own differ between attempts and always exist, so they
+        // count only if the step has listed them.
+        let is_above_private =
+            inside.is_none() && self.private.iter().any(|own| own.starts_with(path));
+        let is_above_own = is_above_private || self.project.starts_with(path);
+        !is_above_own || access.listing.is_some()
     }
+}
+
+/// Whether a name belongs to the bookkeeping of a runtime, such as Python's bytecode.
+fn is_noise(name: &OsStr) -> bool {
+    name == BYTECODE_DIR
+        || RUNTIME_FILES
+            .iter()
+            .any(|prefix| name.as_bytes().starts_with(prefix.as_bytes()))
 }
 
 /// A path after the step has ended.
@@ -238,9 +244,8 @@ impl<'a> Observer<'a> {
         if let Some(module) = access.module {
             self.input(path, Observation::Module(module));
         }
-        let is_covered =
-            access.listing.is_some() || access.module.is_some() && access.seen < Seen::Content;
-        if is_covered {
+        let is_only_imported = access.module.is_some() && access.seen < Seen::Content;
+        if is_only_imported || access.listing.is_some() {
             return;
         }
 
@@ -253,7 +258,8 @@ impl<'a> Observer<'a> {
 
     fn add_modified(&mut self, path: &TracedPath, access: &Access, current: Current) {
         let was_read = access.seen == Seen::Content || access.module.is_some();
-        let keeps_old_content = was_read || access.is_updated && !access.is_owned();
+        let was_edited_in_place = access.is_updated && !access.is_owned();
+        let keeps_old_content = was_read || was_edited_in_place;
         // The step has looked for the path, and later only removed it: a flag, for example.
         let was_consumed = access.seen == Seen::Metadata
             && !access.is_replaced
@@ -276,8 +282,9 @@ impl<'a> Observer<'a> {
                 if old.as_ref() == Some(&current.state) {
                     return;
                 }
-                if old.is_none() || keeps_old_content && access.hash_before != current.state.hash()
-                {
+                let has_changed_input =
+                    keeps_old_content && access.hash_before != current.state.hash();
+                if old.is_none() || has_changed_input {
                     self.doubt(Doubt::ModifiedInput, path);
                 }
             }
@@ -341,7 +348,9 @@ impl<'a> Observer<'a> {
                 || directory
                     .parent()
                     .is_some_and(|parent| self.fresh.contains(parent)));
-        self.fresh.extend(is_fresh.then_some(directory));
+        if is_fresh {
+            self.fresh.insert(directory);
+        }
         let (filter, names) = match &access.listing {
             _ if is_new && !is_directory => return,
             Some((filter, names)) => (*filter, &names[..]),
@@ -360,17 +369,27 @@ impl<'a> Observer<'a> {
         let mut kept = Vec::new();
         let mut is_changed = false;
         for name in names.iter().chain(&now).collect::<BTreeSet<&EntryName>>() {
+            if !listing.records(name) {
+                continue;
+            }
             let was_listed = names.binary_search(name).is_ok();
             let exists = now.binary_search(name).is_ok();
+            if !listing.counts(name) {
+                if was_listed {
+                    kept.push(name.clone());
+                }
+                continue;
+            }
             match self.role_of(&path.join(name), exists) {
-                _ if !listing.records(name) => {}
-                _ if !listing.counts(name) => kept.extend(was_listed.then(|| name.clone())),
-                EntryRole::Own => listing.ignored.extend(exists.then(|| name.clone())),
+                EntryRole::Own if exists => listing.ignored.push(name.clone()),
+                EntryRole::Own => {}
                 EntryRole::Deleted if is_recreated => listing.ignored.push(name.clone()),
                 EntryRole::Deleted => kept.push(name.clone()),
                 EntryRole::Foreign => {
                     is_changed |= was_listed != exists;
-                    kept.extend(was_listed.then(|| name.clone()));
+                    if was_listed {
+                        kept.push(name.clone());
+                    }
                 }
             }
         }
@@ -390,17 +409,16 @@ impl<'a> Observer<'a> {
 
     fn role_of(&self, entry: &TracedPath, exists: bool) -> EntryRole {
         let path = entry.as_path();
-        match self
+        if self.layout.is_private(path) || self.layout.state.as_deref() == Some(path) {
+            return EntryRole::Own;
+        }
+        let mutated = self
             .accesses
             .get(entry)
-            .filter(|access| access.is_mutated())
-        {
-            _ if self.layout.is_private(path) || self.layout.state.as_deref() == Some(path) => {
-                EntryRole::Own
-            }
-            Some(access) if access.before == Found::Absent || access.is_replaced && exists => {
-                EntryRole::Own
-            }
+            .filter(|access| access.is_mutated());
+        match mutated {
+            Some(access) if access.before == Found::Absent => EntryRole::Own,
+            Some(access) if access.is_replaced && exists => EntryRole::Own,
             Some(access) if access.is_owned() && !exists => EntryRole::Deleted,
             _ => EntryRole::Foreign,
         }

@@ -336,9 +336,10 @@ impl Paths {
                 Found::Absent => continue,
                 Found::Directory => {
                     self.list(&from, ListingFilter::All);
-                    let names = list_directory(&from).unwrap_or_default();
-                    let names = names.iter().map(|name| name.as_os_str());
-                    pending.extend(names.map(|name| (from.join(name), to.join(name))));
+                    for entry in list_directory(&from).unwrap_or_default() {
+                        let name = entry.as_os_str();
+                        pending.push((from.join(name), to.join(name)));
+                    }
                 }
                 _ => {}
             }
@@ -349,8 +350,7 @@ impl Paths {
 
     /// Prepares for the loss of what is at a path.
     fn discard(&mut self, thread: Tracee, path: &Path) -> &mut Access {
-        let unread = self.unread.remove(path.as_os_str());
-        let unread = unread.filter(|unread| {
+        let unread = self.unread.remove(path.as_os_str()).filter(|unread| {
             unread.thread == thread && thread.bytes_read() == Some(unread.bytes_read)
         });
         let access = self.access(path);
@@ -383,23 +383,23 @@ impl Paths {
     pub fn end_item(&mut self, thread: Tracee, own: &[PathBuf]) {
         self.unread.clear();
         self.probes.clear();
-        let own: Vec<PathBuf> = own
+        let resolved: Vec<PathBuf> = own
             .iter()
             .filter_map(|path| self.resolve(thread, "/".as_ref(), path, true))
             .collect();
-        let above: HashSet<&OsStr> = own
+        let above: HashSet<&OsStr> = resolved
             .iter()
             .flat_map(|path| path.ancestors())
             .map(Path::as_os_str)
             .collect();
-        let own: HashSet<&OsStr> = own.iter().map(|path| path.as_os_str()).collect();
+        let own: HashSet<&OsStr> = resolved.iter().map(|path| path.as_os_str()).collect();
         let written = LazyCell::new(|| thread.files_open_for_writing());
         self.accesses.retain(|path, access| {
             let is_own = Path::new(path)
                 .ancestors()
-                .any(|ancestor| own.contains(ancestor.as_os_str()))
-                || above.contains(&**path) && access.listing.is_none();
-            if is_own || !access.is_used() {
+                .any(|ancestor| own.contains(ancestor.as_os_str()));
+            let only_leads_to_own = above.contains(&**path) && access.listing.is_none();
+            if is_own || only_leads_to_own || !access.is_used() {
                 return false;
             }
             if access.is_mutated() {
@@ -416,7 +416,9 @@ fn inherit(access: &Access, now: Found, is_still_open: impl FnOnce() -> bool) ->
     let is_file = matches!(now, Found::File { .. });
     let was_absent = access.before == Found::Absent;
     let was_read = access.seen == Seen::Content || access.module.is_some();
-    if was_read && !was_absent || access.listing.is_some() && now == Found::Directory {
+    let is_read_input = was_read && !was_absent;
+    let is_listed_directory = access.listing.is_some() && now == Found::Directory;
+    if is_read_input || is_listed_directory {
         // If the path has changed, the process holds something that no later run will find there.
         let Access { seen, module, .. } = *access;
         let before = if access.listing.is_some() {
@@ -449,8 +451,8 @@ fn inherit(access: &Access, now: Found, is_still_open: impl FnOnce() -> bool) ->
 }
 
 fn is_virtual(path: &Path) -> bool {
-    let below = |directory: &str| path.starts_with(directory);
-    below("/proc") || below("/sys") || below("/dev") && !below("/dev/shm")
+    let is_device = path.starts_with("/dev") && !path.starts_with("/dev/shm");
+    is_device || path.starts_with("/proc") || path.starts_with("/sys")
 }
 
 /// The target of a link in /proc, unless it is a pipe, a socket or a deleted file.

@@ -57,13 +57,12 @@ impl Recorder {
             started_at: micros.map(WallTime),
             ..Report::default()
         };
-        let (own, paths, network, hints) = Default::default();
         Recorder {
             report_path: Some(report_path),
-            own,
-            paths,
-            network,
-            hints,
+            own: Vec::new(),
+            paths: Paths::default(),
+            network: Network::default(),
+            hints: HashMap::new(),
             report,
             has_seen_call: false,
         }
@@ -71,29 +70,32 @@ impl Recorder {
 
     pub fn on_call(&mut self, thread: Tracee) {
         self.has_seen_call = true;
-        let recorded = thread
-            .system_call()
-            .and_then(|call| match calls::by_number(call.number) {
-                Some(known) if call.architecture == filter::ARCHITECTURE => self.record(
-                    known,
-                    Stop {
-                        thread,
-                        arguments: call.arguments,
-                    },
-                ),
-                _ => Err(io::Error::other("it was built for another architecture")),
-            });
-        self.check(recorded);
+        if let Err(error) = self.record_current_call(thread) {
+            self.note_error(&error);
+        }
+    }
+
+    fn record_current_call(&mut self, thread: Tracee) -> io::Result<()> {
+        let call = thread.system_call()?;
+        let arguments = call.arguments;
+        match calls::by_number(call.number) {
+            Some(known) if call.architecture == filter::ARCHITECTURE => {
+                self.record(known, Stop { thread, arguments })
+            }
+            _ => Err(io::Error::other("it was built for another architecture")),
+        }
     }
 
     pub fn on_exec(&mut self, thread: Tracee) {
         self.hints.remove(&thread);
-        let mapped = thread.mapped_files().map(|files| {
-            for path in files.into_iter().filter_map(real_target) {
-                self.paths.see(&path, Seen::Content);
+        match thread.mapped_files() {
+            Ok(files) => {
+                for path in files.into_iter().filter_map(real_target) {
+                    self.paths.see(&path, Seen::Content);
+                }
             }
-        });
-        self.check(mapped);
+            Err(error) => self.note_error(&error),
+        }
     }
 
     pub fn on_exit(&mut self, thread: Tracee) {
@@ -115,22 +117,18 @@ impl Recorder {
             self.note_gap("this system does not allow seccomp filters".to_owned());
         }
 
-        let accesses = self.paths.accesses();
-        let connections = self.network.connections();
-        // The step's result is still valid. Without a report it is only not cached.
-        if let Err(error) = (Report {
-            accesses,
-            connections,
+        let report = Report {
+            accesses: self.paths.accesses(),
+            connections: self.network.connections(),
             ..self.report.clone()
-        })
-        .write(&path)
-        {
+        };
+        // The step's result is still valid. Without a report it is only not cached.
+        if let Err(error) = report.write(&path) {
             eprintln!("dagmar: cannot write the step's trace: {error}");
         }
     }
 
-    fn check(&mut self, result: io::Result<()>) {
-        let Err(error) = result else { return };
+    fn note_error(&mut self, error: &io::Error) {
         // With these errors the thread is gone, or the kernel refuses the call too.
         let harmless = [libc::ESRCH, libc::ENOENT, libc::EFAULT, libc::ENAMETOOLONG];
         if !error

@@ -157,8 +157,8 @@ impl Tracee {
 
     pub fn read_word(self, address: u64) -> io::Result<u64> {
         let mut bytes = [0; 8];
-        self.read_memory(address, &mut bytes)
-            .map(|()| u64::from_ne_bytes(bytes))
+        self.read_memory(address, &mut bytes)?;
+        Ok(u64::from_ne_bytes(bytes))
     }
 
     /// Reads a path that ends with NUL.

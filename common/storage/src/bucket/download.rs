@@ -46,22 +46,23 @@ impl BucketReader {
     /// An object that has changed or is gone is a [`Code::NotFound`] error. Blocks; call it outside
     /// an async runtime.
     pub fn download(&self, downloads: &[Download]) -> Result<(), Error> {
-        let transfers = downloads.iter().map(|download| {
+        let mut transfers = Vec::new();
+        for download in downloads {
             let url = self.allowed_url(&download.object)?;
-            Ok(Transfer {
+            transfers.push(Transfer {
                 store: self.client(&url)?,
                 url,
                 download,
-            })
-        });
-        let transfers: Vec<Transfer<'_>> = transfers.collect::<Result<_, Error>>()?;
+            });
+        }
         self.runtime()?.block_on(run_all(&transfers))
     }
 
     /// Fails unless this process may read the object.
     pub fn allowed_url(&self, object: &BucketObject) -> Result<ObjectUrl, Error> {
         let url = ObjectUrl::parse(&object.url)?;
-        self.allowed.check(&url).map(|()| url)
+        self.allowed.check(&url)?;
+        Ok(url)
     }
 
     fn client(&self, url: &ObjectUrl) -> Result<Arc<dyn ObjectStore>, Error> {
@@ -105,22 +106,27 @@ pub(super) struct Transfer<'a> {
     pub download: &'a Download,
 }
 
+enum CopyOutcome {
+    Complete,
+    /// The response broke off. The rest of the range can be requested again.
+    Interrupted(Error),
+}
+
 impl Transfer<'_> {
     async fn copy_with_retries(&self, mut range: Range<u64>) -> Result<(), Error> {
         let mut attempt = 1;
         loop {
             match self.copy(&mut range).await? {
-                Ok(()) => return Ok(()),
-                Err(error) if attempt == ATTEMPTS_MAX => return Err(error),
-                Err(_) => attempt += 1,
+                CopyOutcome::Complete => return Ok(()),
+                CopyOutcome::Interrupted(error) if attempt == ATTEMPTS_MAX => return Err(error),
+                CopyOutcome::Interrupted(_) => attempt += 1,
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Copies a range, and advances its start. The inner error is that of a response that broke
-    /// off, after which the rest can be requested.
-    async fn copy(&self, range: &mut Range<u64>) -> Result<Result<(), Error>, Error> {
+    /// Copies a range, and advances its start past the bytes that have arrived.
+    async fn copy(&self, range: &mut Range<u64>) -> Result<CopyOutcome, Error> {
         let Download { object, size, to } = self.download;
         let options = GetOptions {
             if_match: object.e_tag.as_ref().map(|e_tag| format!("\"{e_tag}\"")),
@@ -139,13 +145,16 @@ impl Transfer<'_> {
         }
         let write_error = |error| Error::storage("write", to, &error);
         let no_follow = OFlags::NOFOLLOW.bits().cast_signed();
-        let file = File::options().write(true).custom_flags(no_follow).open(to);
-        let file = file.map_err(write_error)?;
+        let file = File::options()
+            .write(true)
+            .custom_flags(no_follow)
+            .open(to)
+            .map_err(write_error)?;
         let mut chunks = response.into_stream();
         while let Some(chunk) = chunks.next().await {
             let chunk = match chunk {
                 Ok(chunk) => chunk,
-                Err(error) => return Ok(Err(self.read_error(&error))),
+                Err(error) => return Ok(CopyOutcome::Interrupted(self.read_error(&error))),
             };
             let length = (range.end - range.start).min(chunk.len() as u64);
             file.write_all_at(&chunk[..length as usize], range.start)
@@ -154,9 +163,9 @@ impl Transfer<'_> {
         }
 
         if range.is_empty() {
-            return Ok(Ok(()));
+            return Ok(CopyOutcome::Complete);
         }
-        Ok(Err(Error::new(
+        Ok(CopyOutcome::Interrupted(Error::new(
             Code::Unreachable,
             format!("the download of {} ended early", self.url),
         )))

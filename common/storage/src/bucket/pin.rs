@@ -32,7 +32,7 @@ pub fn pin_file(url: &str) -> Result<FileContent, Error> {
 }
 
 fn parse_input(text: &str) -> Result<ObjectUrl, Error> {
-    // The URL of a store can have one. Here it would be a part of the key, and match nothing.
+    // Only the URL of a store takes an endpoint. In an input it would become part of the key.
     if text.contains("?endpoint=") {
         return Err(Error::new(Code::Usage, format!("invalid input URL {text}"))
             .with_detail("the endpoint of an input comes from the environment of each host"));
@@ -89,8 +89,8 @@ pub(super) async fn list(store: &dyn ObjectStore, url: &ObjectUrl) -> Result<Tre
 
 /// None for the marker of the prefix itself.
 fn relative_path(url: &ObjectUrl, key: &Key) -> Result<Option<String>, Error> {
-    let names: Vec<_> = key.prefix_match(&url.key).into_iter().flatten().collect();
-    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+    let parts: Vec<_> = key.prefix_match(&url.key).into_iter().flatten().collect();
+    let names: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();
     if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
         return Err(not_a_directory(url).with_detail(format!(
             "`{key}` has a name of more than {NAME_BYTES_MAX} bytes"
@@ -122,14 +122,15 @@ fn drop_parent_markers(url: &ObjectUrl, entries: &mut Vec<Entry>) -> Result<(), 
         std::mem::swap(next, kept);
         true
     });
-    conflict.map_or(Ok(()), |path| {
-        Err(not_a_directory(url)
-            .with_detail(format!(
-                "`{}` is both an object and a prefix",
-                path.display()
-            ))
-            .with_help("rename one of them, or pass a longer prefix"))
-    })
+    let Some(path) = conflict else {
+        return Ok(());
+    };
+    Err(not_a_directory(url)
+        .with_detail(format!(
+            "`{}` is both an object and a prefix",
+            path.display()
+        ))
+        .with_help("rename one of them, or pass a longer prefix"))
 }
 
 /// Only a request can distinguish the marker of an empty directory from an empty file.

@@ -95,15 +95,11 @@ impl Bucket {
             && name
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-        is_name.then(|| {
-            (
-                Bucket {
-                    provider,
-                    name: name.to_owned(),
-                },
-                rest,
-            )
-        })
+        if !is_name {
+            return None;
+        }
+        let name = name.to_owned();
+        Some((Bucket { provider, name }, rest))
     }
 
     /// Creates a client without sending a request. Credentials come from the environment or the
@@ -117,24 +113,18 @@ impl Bucket {
             retry_timeout,
             ..RetryConfig::default()
         };
-        let options = |endpoint: Option<String>| {
-            ClientOptions::new()
-                .with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http:")))
-                .with_timeout_disabled()
-                .with_read_timeout(READ_TIMEOUT)
-        };
-
         Ok(match self.provider {
             Provider::S3 => {
                 let mut builder = AmazonS3Builder::from_env().with_bucket_name(&self.name);
                 if let Some(endpoint) = endpoint {
                     builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
                 }
-                let endpoint = builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint);
-                let endpoint = endpoint.or(builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
+                let endpoint = builder
+                    .get_config_value(&AmazonS3ConfigKey::S3Endpoint)
+                    .or(builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
                 Arc::new(
                     builder
-                        .with_client_options(options(endpoint))
+                        .with_client_options(client_options(endpoint))
                         .with_retry(retry)
                         .build()?,
                 )
@@ -148,7 +138,7 @@ impl Bucket {
                 let endpoint = builder.get_config_value(&GoogleConfigKey::BaseUrl);
                 Arc::new(
                     builder
-                        .with_client_options(options(endpoint))
+                        .with_client_options(client_options(endpoint))
                         .with_retry(retry)
                         .build()?,
                 )
@@ -161,13 +151,20 @@ impl Bucket {
                 let endpoint = builder.get_config_value(&AzureConfigKey::Endpoint);
                 Arc::new(
                     builder
-                        .with_client_options(options(endpoint))
+                        .with_client_options(client_options(endpoint))
                         .with_retry(retry)
                         .build()?,
                 )
             }
         })
     }
+}
+
+fn client_options(endpoint: Option<String>) -> ClientOptions {
+    ClientOptions::new()
+        .with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http:")))
+        .with_timeout_disabled()
+        .with_read_timeout(READ_TIMEOUT)
 }
 
 impl fmt::Display for Bucket {

@@ -22,9 +22,16 @@ const RECORD_WINDOW_MICROS: i64 = 1_000;
 #[derive(Debug)]
 pub struct ChunkBuilder {
     bytes: Vec<u8>,
-    /// The last record: its offset, its stream and its time.
-    last: Option<(usize, LogStream, i64)>,
+    last: Option<LastRecord>,
     pub payload: ChunkPayload,
+}
+
+/// The record that later bytes of the same stream may extend.
+#[derive(Debug, Clone, Copy)]
+struct LastRecord {
+    header_offset: usize,
+    stream: LogStream,
+    at: i64,
 }
 
 /// The bytes in the records of a chunk, headers excluded.
@@ -79,12 +86,12 @@ impl ChunkBuilder {
         } = text;
         let at = at.map_or(0, |at| at.0);
         let header = match self.last {
-            Some((header, last, since))
-                if last == stream
+            Some(last)
+                if last.stream == stream
                     && omitted_bytes == 0
-                    && (since..since + RECORD_WINDOW_MICROS).contains(&at) =>
+                    && (last.at..last.at + RECORD_WINDOW_MICROS).contains(&at) =>
             {
-                header
+                last.header_offset
             }
             _ => {
                 let header = self.bytes.len();
@@ -92,7 +99,11 @@ impl ChunkBuilder {
                 self.bytes.extend(at.to_le_bytes());
                 self.bytes.extend(omitted_bytes.to_le_bytes());
                 self.bytes.extend([0; 4]);
-                self.last = Some((header, stream, at));
+                self.last = Some(LastRecord {
+                    header_offset: header,
+                    stream,
+                    at,
+                });
                 header
             }
         };

@@ -13,7 +13,7 @@ use object_store::{Error as StoreError, ObjectStoreExt, WriteMultipart};
 use sha2::{Digest as _, Sha256};
 use tokio::task::spawn_blocking;
 
-use super::{ATTEMPTS_MAX, PART_BYTES, SharedStore, joined};
+use super::{ATTEMPTS_MAX, PART_BYTES, SharedStore, UploadOutcome, joined};
 use crate::files::{self, AtomicFile, Durability};
 use crate::hash;
 
@@ -23,19 +23,15 @@ const CONCURRENT_PARTS: usize = 4;
 const PARTS_MAX: u64 = 10_000;
 
 impl SharedStore {
-    /// The outer error comes from reading the local file.
-    pub(super) async fn write_parts(
-        &self,
-        key: &Key,
-        path: &Path,
-    ) -> Result<Result<(), StoreError>, Error> {
+    /// Uploads a file in parts. An error means that the local file cannot be read.
+    pub(super) async fn write_parts(&self, key: &Key, path: &Path) -> Result<UploadOutcome, Error> {
         let read_error = |error| Error::storage("read", path, &error);
         let mut file = File::open(path).map_err(read_error)?;
         let size = file.metadata().map_err(read_error)?.len();
         let part_bytes = PART_BYTES.max(size.div_ceil(PARTS_MAX));
         let upload = match self.store.put_multipart(key).await {
             Ok(upload) => upload,
-            Err(error) => return Ok(Err(error)),
+            Err(error) => return Ok(UploadOutcome::Failed(error)),
         };
         let mut parts = WriteMultipart::new_with_chunk_size(upload, part_bytes as usize);
         loop {
@@ -44,10 +40,10 @@ impl SharedStore {
                 .take(part_bytes)
                 .read_to_end(&mut part);
             if read.map_err(read_error)? == 0 {
-                return Ok(parts.finish().await.map(|_| ()));
+                return Ok(parts.finish().await.into());
             }
             if let Err(error) = parts.wait_for_capacity(CONCURRENT_PARTS).await {
-                return Ok(Err(error));
+                return Ok(UploadOutcome::Failed(error));
             }
             parts.put(part.into());
         }
@@ -59,7 +55,7 @@ impl SharedStore {
         key: &Key,
         path: &Path,
         size: u64,
-    ) -> Result<Result<(), StoreError>, Error> {
+    ) -> Result<UploadOutcome, Error> {
         let directory = match &self.directory {
             Some(directory) if size > PART_BYTES => directory,
             _ => return self.write(key, path).await,
@@ -67,7 +63,7 @@ impl SharedStore {
         let source = File::open(path).map_err(|error| Error::storage("read", path, &error))?;
         let to = directory.join(key.as_ref());
         let copied = joined(spawn_blocking(move || copy_durably(source, &to)).await)?;
-        Ok(copied.map_err(directory_error))
+        Ok(copied.map_err(directory_error).into())
     }
 
     /// Downloads a blob into a file, and verifies it.
@@ -100,19 +96,11 @@ impl SharedStore {
             }
         };
 
-        let copy_and_hash = move || {
-            let mut options = File::options();
-            let options = options.read(true).write(true).create(true).truncate(true);
-            let hashed = options.open(&to).and_then(|mut copy| {
-                io::copy(&mut source, &mut copy)?;
-                copy.rewind()?;
-                hash(copy)
-            });
-            hashed
-                .map(Some)
+        let copying = spawn_blocking(move || {
+            copy_and_hash(&mut source, &to)
                 .map_err(|error| Error::storage("copy a blob to", &to, &error))
-        };
-        joined(spawn_blocking(copy_and_hash).await)?
+        });
+        joined(copying.await)?.map(Some)
     }
 
     /// Returns the hash of what arrived; None if the object is missing or truncated.
@@ -146,7 +134,8 @@ impl SharedStore {
 
             let append = move || {
                 hash.update(&part);
-                file.write_all(&part).map(|()| (file, hash))
+                file.write_all(&part)?;
+                Ok((file, hash))
             };
             (file, hash) = joined(spawn_blocking(append).await)?.map_err(write_error)?;
         }
@@ -158,13 +147,31 @@ impl SharedStore {
     }
 }
 
+fn copy_and_hash(source: &mut File, to: &Path) -> io::Result<Digest> {
+    let mut copy = File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .open(to)?;
+    io::copy(source, &mut copy)?;
+    copy.rewind()?;
+    hash(copy)
+}
+
 /// `to` is `blobs/XX/HASH` in the store.
 fn copy_durably(mut source: File, to: &Path) -> io::Result<()> {
-    to.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if let Some(parent) = to.parent() {
+        fs::create_dir_all(parent)?;
+    }
     let copy = AtomicFile::create(to)?;
     io::copy(&mut source, &mut copy.as_file())?;
     copy.commit(Durability::Content)?;
-    to.ancestors().take(3).try_for_each(files::sync_parent)
+    // The two directories may be new as well.
+    for path in to.ancestors().take(3) {
+        files::sync_parent(path)?;
+    }
+    Ok(())
 }
 
 fn directory_error(error: io::Error) -> StoreError {

@@ -61,19 +61,21 @@ impl TracedCode {
             return TracedCode::default();
         }
         let found = fingerprints_in(view, &modules, &entry);
-        let found = found
+        // A module that the step has also read as a file counts by its bytes.
+        let counted = found
             .iter()
             .zip(are_only_imported)
             .map(|(fingerprint, counts)| if counts { fingerprint.clone() } else { None });
         let paths = modules.iter().map(|module| TracedPath::new(module.path));
         TracedCode {
             entry,
-            modules: paths.zip(found).collect(),
+            modules: paths.zip(counted).collect(),
         }
     }
 
     pub fn fingerprint(&self, path: &TracedPath) -> Option<&Fingerprint> {
-        self.modules[self.index_of(path)?].1.as_ref()
+        let (_, fingerprint) = &self.modules[self.index_of(path)?];
+        fingerprint.as_ref()
     }
 
     /// The fingerprints that the same step would have with the modules of a view.
@@ -89,7 +91,8 @@ impl TracedCode {
         fingerprints_in(view, &Vec::from_iter(modules), &self.entry)
     }
 
-    /// What has changed in a module whose bytes have. None if its bytes count.
+    /// The changes in an edited module that can affect the step. None if the module has no
+    /// fingerprint, so that every edit counts.
     pub(super) fn changes<'f>(
         &self,
         path: &TracedPath,
@@ -98,11 +101,14 @@ impl TracedCode {
         let old = self.fingerprint(path)?;
         let new = current()[self.index_of(path)?].as_ref()?;
         let pairs = old.definitions.iter().zip(&new.definitions);
-        let edited = pairs.filter(|(old, new)| old.0 == new.0 && old.1 != new.1);
-        let mut changes: Vec<_> = edited
-            .map(|((name, _), _)| Change::Redefined(path.clone(), name.clone()))
-            .collect();
-        if old.rest != new.rest || changes.is_empty() && old != new {
+        let mut changes = Vec::new();
+        for ((old_name, old_hash), (new_name, new_hash)) in pairs {
+            if old_name == new_name && old_hash != new_hash {
+                changes.push(Change::Redefined(path.clone(), old_name.clone()));
+            }
+        }
+        let has_unexplained_change = changes.is_empty() && old != new;
+        if old.rest != new.rest || has_unexplained_change {
             changes.push(Change::Modified(path.clone()));
         }
         Some(changes)
@@ -132,5 +138,8 @@ pub fn stored_source(
     path: &TracedPath,
 ) -> Option<Vec<u8>> {
     let content = snapshot.get(path.as_path())?.content()?;
-    (content.size <= SOURCE_BYTES_MAX).then(|| ContentReader::new(blobs).read(content).ok())?
+    if content.size > SOURCE_BYTES_MAX {
+        return None;
+    }
+    ContentReader::new(blobs).read(content).ok()
 }

@@ -165,17 +165,25 @@ impl Listing {
             _ => return Some(vec![Change::Modified(path.clone())]),
         };
 
-        let only_in = |names: &[EntryName], others: &[EntryName], change: fn(_) -> _| {
-            let names = names
-                .iter()
-                .filter(|name| self.counts(name) && others.binary_search(name).is_err());
-            names
-                .take(CHANGES_MAX)
-                .map(|name| change(path.join(name)))
-                .collect::<Vec<Change>>()
-        };
-        let added = only_in(&current, &self.names, Change::Added);
-        Some([added, only_in(&self.names, &current, Change::Removed)].concat())
+        let added = self
+            .only_in(&current, &self.names)
+            .map(|name| Change::Added(path.join(name)));
+        let removed = self
+            .only_in(&self.names, &current)
+            .map(|name| Change::Removed(path.join(name)));
+        Some(added.chain(removed).collect())
+    }
+
+    /// The first `names` that count and are missing from the sorted `others`.
+    fn only_in<'a>(
+        &self,
+        names: &'a [EntryName],
+        others: &[EntryName],
+    ) -> impl Iterator<Item = &'a EntryName> {
+        names
+            .iter()
+            .filter(|name| self.counts(name) && others.binary_search(name).is_err())
+            .take(CHANGES_MAX)
     }
 }
 

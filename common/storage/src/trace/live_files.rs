@@ -78,37 +78,42 @@ impl FileHashes {
     /// The state of a path, with the metadata that belongs to it. Fails if the file is being
     /// written.
     pub fn state(&self, path: &Path) -> io::Result<(FileState, Option<Metadata>)> {
-        let state = |metadata: &Metadata| {
-            Ok(if metadata.is_file() {
-                let size = metadata.len();
-                let is_executable = metadata.mode() & 0o100 != 0;
-                FileState::File {
-                    hash: self.hash(path, metadata)?,
-                    size,
-                    is_executable,
-                }
-            } else if metadata.is_symlink() {
-                FileState::Link(fs::read_link(path)?.into_os_string().into_vec())
-            } else if metadata.is_dir() {
-                FileState::Directory
-            } else {
-                FileState::Special
-            })
-        };
-
         let metadata = match fs::symlink_metadata(path) {
             Ok(metadata) => metadata,
             Err(error) => return state_of_error(error).map(|state| (state, None)),
         };
-        Ok((state(&metadata).or_else(state_of_error)?, Some(metadata)))
+        let state = self
+            .state_of_existing(path, &metadata)
+            .or_else(state_of_error)?;
+        Ok((state, Some(metadata)))
+    }
+
+    fn state_of_existing(&self, path: &Path, metadata: &Metadata) -> io::Result<FileState> {
+        Ok(if metadata.is_file() {
+            let size = metadata.len();
+            let is_executable = metadata.mode() & 0o100 != 0;
+            FileState::File {
+                hash: self.hash(path, metadata)?,
+                size,
+                is_executable,
+            }
+        } else if metadata.is_symlink() {
+            FileState::Link(fs::read_link(path)?.into_os_string().into_vec())
+        } else if metadata.is_dir() {
+            FileState::Directory
+        } else {
+            FileState::Special
+        })
     }
 
     fn hash(&self, path: &Path, metadata: &Metadata) -> io::Result<Digest> {
         let stamp = FileStamp::of(metadata);
-        let persisted =
-            || (stamp.size >= PERSISTED_BYTES_MIN).then(|| self.persisted().hash(stamp))?;
-        let recent = self.recent().get(&stamp).copied();
-        if let Some(known) = recent.or_else(persisted) {
+        if let Some(known) = self.recent().get(&stamp) {
+            return Ok(*known);
+        }
+        if stamp.size >= PERSISTED_BYTES_MIN
+            && let Some(known) = self.persisted().hash(stamp)
+        {
             return Ok(known);
         }
 
@@ -120,23 +125,27 @@ impl FileHashes {
         }
 
         if stamp.if_settled(started_at) == stamp {
-            let mut recent = self.recent();
-            if recent.len() >= RECORDS_MAX {
-                recent.clear();
-            }
-            if recent.insert(stamp, digest).is_none() && stamp.size >= PERSISTED_BYTES_MIN {
-                match &self.unsaved {
-                    Some(unsaved) => {
-                        unsaved
-                            .lock()
-                            .unwrap_or_else(PoisonError::into_inner)
-                            .push((stamp, digest));
-                    }
-                    None => self.memo.append(stamp, digest),
-                }
-            }
+            self.remember(stamp, digest);
         }
         Ok(digest)
+    }
+
+    fn remember(&self, stamp: FileStamp, digest: Digest) {
+        let mut recent = self.recent();
+        if recent.len() >= RECORDS_MAX {
+            recent.clear();
+        }
+        if recent.insert(stamp, digest).is_none() && stamp.size >= PERSISTED_BYTES_MIN {
+            match &self.unsaved {
+                Some(unsaved) => {
+                    unsaved
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .push((stamp, digest));
+                }
+                None => self.memo.append(stamp, digest),
+            }
+        }
     }
 
     fn persisted(&self) -> &KnownFiles {

@@ -198,9 +198,10 @@ impl Trace {
 
     /// The blob of the trace, if this output names one.
     pub fn named_by(key: &str, value: &Value) -> Option<Digest> {
-        OutputKind::Trace
-            .matches(key)
-            .then(|| Digest::from_hex(&value.unquoted()))?
+        if !OutputKind::Trace.matches(key) {
+            return None;
+        }
+        Digest::from_hex(&value.unquoted())
     }
 
     /// The blob of the trace among the outputs of a step.
@@ -211,15 +212,17 @@ impl Trace {
     }
 
     pub fn load_shared_inputs(&self, source: &dyn BlobSource) -> Result<SharedInputs, Error> {
-        self.shared_inputs
-            .map_or(Ok(SharedInputs::default()), |blob| {
-                SharedInputs::load(source, blob)
-            })
+        match self.shared_inputs {
+            Some(blob) => SharedInputs::load(source, blob),
+            None => Ok(SharedInputs::default()),
+        }
     }
 
     pub fn load_written_files(&self, source: &dyn BlobSource) -> Result<Tree, Error> {
-        self.written_files
-            .map_or(Ok(Tree::default()), |root| Tree::load_root(source, root))
+        match self.written_files {
+            Some(root) => Tree::load_root(source, root),
+            None => Ok(Tree::default()),
+        }
     }
 
     /// False if the step may have read or written files that the trace does not have.
@@ -270,10 +273,10 @@ impl Listing {
         is_selected && self.ignored.binary_search(name).is_err()
     }
 
-    /// Whether an entry belongs in `names`. That of a package has its version, even if it does
-    /// not count.
+    /// Whether an entry belongs in `names`. The metadata directory of a package is recorded even
+    /// where it does not count, because its name has the package's version.
     pub fn records(&self, name: &EntryName) -> bool {
-        self.counts(name) || self.filter == ListingFilter::PathFiles && is_package_metadata(name)
+        self.counts(name) || (self.filter == ListingFilter::PathFiles && is_package_metadata(name))
     }
 }
 

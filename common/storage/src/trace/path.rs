@@ -16,7 +16,7 @@ use dagmar_common::data::display_path;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode)]
 pub struct TracedPath(Vec<u8>);
 
-/// The name of an entry in a directory. That of a subdirectory ends with `/`.
+/// The name of an entry in a directory. A subdirectory's name ends with `/`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct EntryName(Vec<u8>);
 
@@ -49,12 +49,9 @@ impl Ord for TracedPath {
     fn cmp(&self, other: &Self) -> Ordering {
         // Each attempt sorts thousands of library files, whose paths share a long prefix.
         const WORD_BYTES: usize = 8;
-        let words = self
-            .0
-            .as_chunks::<WORD_BYTES>()
-            .0
-            .iter()
-            .zip(other.0.as_chunks::<WORD_BYTES>().0);
+        let (our_words, _) = self.0.as_chunks::<WORD_BYTES>();
+        let (their_words, _) = other.0.as_chunks::<WORD_BYTES>();
+        let words = our_words.iter().zip(their_words);
         let skipped = words.take_while(|(ours, theirs)| ours == theirs).count() * WORD_BYTES;
         let rank = |byte: &u8| if *byte == b'/' { 0 } else { *byte };
         self.0[skipped..]

@@ -29,9 +29,16 @@ pub enum Conflict {
 /// The changes that make a directory look as if a step had just run in it.
 #[derive(Debug, Default)]
 pub struct Restoration {
-    /// Sorted by path, each with whether something must be removed first.
-    writes: Vec<(Write, bool)>,
+    /// Sorted by path.
+    writes: Vec<PlannedWrite>,
     files: Vec<Entry>,
+}
+
+#[derive(Debug)]
+struct PlannedWrite {
+    write: Write,
+    /// Whether what is at the path now must be removed first.
+    needs_removal: bool,
 }
 
 impl Restoration {
@@ -66,7 +73,8 @@ impl Restoration {
                 FileState::Absent | FileState::Directory | FileState::Link(_)
             );
             let is_project = path.as_path() == Path::new("");
-            if !path.is_in_project() || is_project || needs_content && entry.is_none() {
+            let lacks_content = needs_content && entry.is_none();
+            if !path.is_in_project() || is_project || lacks_content {
                 return Err(Conflict::NotStored(path.clone()));
             }
 
@@ -75,8 +83,9 @@ impl Restoration {
                 FileState::File { hash, .. } if is_held(path, *hash) => None,
                 FileState::Directory => {
                     let names = view.list(path).ok_or_else(unknown)?;
-                    let names = names.iter().filter(|name| name.as_os_str() != BYTECODE_DIR);
                     names
+                        .iter()
+                        .filter(|name| name.as_os_str() != BYTECODE_DIR)
                         .map(|name| path.join(name))
                         .find(|child| !is_deleted(child))
                 }
@@ -87,9 +96,10 @@ impl Restoration {
                 return Err(Conflict::WouldLose(lost));
             }
             let is_replaced = entry.is_some() && current != FileState::Directory;
-            restoration
-                .writes
-                .push((write.clone(), current != FileState::Absent && !is_replaced));
+            restoration.writes.push(PlannedWrite {
+                write: write.clone(),
+                needs_removal: current != FileState::Absent && !is_replaced,
+            });
             restoration.files.extend(entry.cloned());
         }
         Ok(restoration)
@@ -100,7 +110,7 @@ impl Restoration {
     }
 
     pub fn paths(&self) -> impl Iterator<Item = &TracedPath> {
-        self.writes.iter().map(|(write, _)| &write.path)
+        self.writes.iter().map(|planned| &planned.write.path)
     }
 
     /// The files whose contents are needed.
@@ -116,13 +126,12 @@ impl Restoration {
         let project = project
             .canonicalize()
             .map_err(|error| Error::storage("find", project, &error))?;
-        for (write, _) in self
-            .writes
-            .iter()
-            .rev()
-            .filter(|(_, is_in_the_way)| *is_in_the_way)
-        {
-            let path = locate(&project, &write.path)?;
+        // In reverse, so that a directory is empty when it is removed.
+        for planned in self.writes.iter().rev() {
+            if !planned.needs_removal {
+                continue;
+            }
+            let path = locate(&project, &planned.write.path)?;
             remove(&path).map_err(|error| Error::storage("remove", &path, &error))?;
         }
 
@@ -130,7 +139,7 @@ impl Restoration {
             Unpacker::new(source, Existing::ReplaceFiles)
                 .unpack(&Tree::new(self.files)?, &project)?;
         }
-        for (write, _) in &self.writes {
+        for PlannedWrite { write, .. } in &self.writes {
             let path = locate(&project, &write.path)?;
             let written = match &write.state {
                 FileState::Directory => fs::create_dir_all(&path),

@@ -52,22 +52,17 @@ impl<'a> ContentReader<'a> {
             Opened::Blob(mut file) => {
                 let mut bytes = Vec::new();
                 file.read_to_end(&mut bytes)
-                    .map(|_| bytes)
-                    .map_err(read_error(content.hash))
+                    .map_err(read_error(content.hash))?;
+                Ok(bytes)
             }
         }
     }
 
     /// Opens a file that holds exactly this content.
     pub fn open(&mut self, content: &FileContent) -> Result<File, Error> {
-        let in_memory = |bytes: &[u8]| {
-            let mut file = tempfile::tempfile()?;
-            file.write_all(bytes)?;
-            file.rewind().map(|()| file)
-        };
         match self.locate(content)? {
             Opened::Blob(file) => Ok(file),
-            Opened::Bytes(bytes) => in_memory(&bytes).map_err(read_error(content.hash)),
+            Opened::Bytes(bytes) => temp_file_with(&bytes).map_err(read_error(content.hash)),
         }
     }
 
@@ -113,8 +108,13 @@ impl<'a> ContentReader<'a> {
             Ok(file) => file,
             Err(error) => {
                 let error = error.clone();
-                let own = (error.code == Code::NotFound).then(|| self.open_blob(content).ok());
-                return own.flatten().ok_or(error);
+                // The files of a missing pack may exist as blobs of their own.
+                if error.code == Code::NotFound
+                    && let Ok(opened) = self.open_blob(content)
+                {
+                    return Ok(opened);
+                }
+                return Err(error);
             }
         };
 
@@ -142,6 +142,13 @@ impl<'a> ContentReader<'a> {
 
 pub(super) const HASH_ONLY: &str =
     "the step that produced it has `store_copy: false`, so only its hash was recorded";
+
+fn temp_file_with(bytes: &[u8]) -> io::Result<File> {
+    let mut file = tempfile::tempfile()?;
+    file.write_all(bytes)?;
+    file.rewind()?;
+    Ok(file)
+}
 
 fn read_error(blob: Digest) -> impl Fn(io::Error) -> Error {
     move |error| Error::storage("read", Path::new(&blob.to_string()), &error)
@@ -181,20 +188,20 @@ impl<'a> StoredContents<'a> {
         self.packed.take().unwrap_or_else(|| self.index())
     }
 
-    fn index(&self) -> HashMap<Digest, FileContent> {
-        let is_node = |blob: &Digest| {
-            let mut start = [0; 6];
-            let read =
-                File::open(self.store.path(*blob)).and_then(|mut file| file.read_exact(&mut start));
-            read.is_ok() && format::is_node_header(&start)
-        };
+    fn is_listing_node(&self, blob: Digest) -> bool {
+        let mut start = [0; 6];
+        let read =
+            File::open(self.store.path(blob)).and_then(|mut file| file.read_exact(&mut start));
+        read.is_ok() && format::is_node_header(&start)
+    }
 
+    fn index(&self) -> HashMap<Digest, FileContent> {
         let nodes = self
             .store
             .list()
             .unwrap_or_default()
             .into_iter()
-            .filter(is_node);
+            .filter(|blob| self.is_listing_node(*blob));
         let files = nodes.flat_map(|blob| format::files_in_leaf(self.store, blob));
         let packed = files.filter(|file| matches!(file.location, FileLocation::Packed { .. }));
         packed.map(|file| (file.hash, file)).collect()

@@ -151,21 +151,13 @@ impl EntryReader {
             validator: Validator::default(),
         };
         let leaves = match read_node(source, root)? {
-            (Node::Leaf(leaf), charge) => return reader.load(leaf, charge).map(|()| reader),
+            (Node::Leaf(leaf), charge) => {
+                reader.load(leaf, charge)?;
+                return Ok(reader);
+            }
             (Node::Branch(leaves), _) => leaves,
         };
-        let is_needed = |index: &usize| {
-            let first = path_of(&leaves[*index].0);
-            let next = leaves.get(index + 1);
-            let contains =
-                |path: &Path| first <= path && next.is_none_or(|leaf| path < path_of(&leaf.0));
-            first.starts_with(path) || path.ancestors().any(contains)
-        };
-
-        let needed = (0..leaves.len())
-            .filter(is_needed)
-            .map(|index| leaves[index].1);
-        reader.leaves = needed.collect::<Vec<_>>().into_iter();
+        reader.leaves = related_leaves(&leaves, path).into_iter();
         Ok(reader)
     }
 
@@ -207,6 +199,22 @@ impl EntryReader {
     }
 }
 
+/// The leaves of a branch that can have entries at, above or below `path`.
+fn related_leaves(leaves: &[(Vec<u8>, Digest)], path: &Path) -> Vec<Digest> {
+    let mut related = Vec::new();
+    for (index, (first, blob)) in leaves.iter().enumerate() {
+        let start = path_of(first);
+        let end = leaves.get(index + 1).map(|(next, _)| path_of(next));
+        let covers_ancestor = path
+            .ancestors()
+            .any(|ancestor| start <= ancestor && end.is_none_or(|end| ancestor < end));
+        if covers_ancestor || start.starts_with(path) {
+            related.push(*blob);
+        }
+    }
+    related
+}
+
 /// Visits the files that one blob of a listing refers to, and returns the blobs below it.
 pub(crate) fn visit_node(
     source: &dyn BlobSource,
@@ -231,15 +239,13 @@ fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<(Node, Charge), Er
     let malformed = |reason: &dyn std::fmt::Display| invalid(format!("listing {blob}: {reason}"));
     let file = source.open_for_loading(blob)?;
     let charge = Load::for_file(source.load_budget(), &file, NODE_COPIES)?;
-    let bytes = regular_file::read(file, NODE_BYTES_MAX);
-
     // Garbage collection skips a malformed listing, so a failed read must not look like one.
-    let bytes = bytes.map_err(|error| match error.kind() {
+    let bytes = regular_file::read(file, NODE_BYTES_MAX).map_err(|error| match error.kind() {
         ErrorKind::FileTooLarge => malformed(&error),
         _ => Error::storage("read", Path::new(&blob.to_string()), &error),
     })?;
-    let opened = envelope::open(EnvelopeKind::TreeNode, VERSION, &bytes);
-    let body = opened.map_err(|error| malformed(&error))?.1;
+    let (_, body) = envelope::open(EnvelopeKind::TreeNode, VERSION, &bytes)
+        .map_err(|error| malformed(&error))?;
     if !has_valid_lengths(body) {
         return Err(malformed(&"it has too many entries"));
     }
@@ -307,13 +313,10 @@ impl Leaf {
                         FileLocation::Unstored => StoredLocation::Unstored,
                     };
 
-                    let hash = *hash;
-                    let size = *size;
-                    let is_executable = *is_executable;
                     StoredKind::File {
-                        hash,
-                        size,
-                        is_executable,
+                        hash: *hash,
+                        size: *size,
+                        is_executable: *is_executable,
                         location,
                     }
                 }

@@ -90,7 +90,13 @@ enum Rest {
     None,
     /// A tree is opened only when the overlay reaches its path.
     Closed(TreeRef),
-    Open(Box<(Box<Path>, EntryReader)>),
+    Open(Box<OpenTree>),
+}
+
+struct OpenTree {
+    /// The path of the layer, to which the entries are relative.
+    base: Box<Path>,
+    reader: EntryReader,
 }
 
 impl Overlay {
@@ -101,9 +107,8 @@ impl Overlay {
     ) -> Result<Overlay, Error> {
         let mut heads = BinaryHeap::new();
         let mut roots = Vec::new();
-        for (layer, Layer { path, content }) in
-            layers.filter(|layer| layer.overlaps(path)).enumerate()
-        {
+        let overlapping = layers.filter(|layer| layer.overlaps(path));
+        for (layer, Layer { path, content }) in overlapping.enumerate() {
             let (kind, rest) = match content {
                 LayerContent::File(content) => (EntryKind::File(content), Rest::None),
                 LayerContent::Tree(tree) => {
@@ -134,11 +139,11 @@ impl Overlay {
     pub fn next(&mut self, source: &dyn BlobSource) -> Result<Option<Entry>, Error> {
         while let Some(Head { entry, layer, rest }) = self.heads.pop() {
             self.advance(source, &entry.path, layer, rest)?;
-            while self
-                .above
-                .pop_if(|(upper, _)| !entry.path.starts_with(upper))
-                .is_some()
-            {}
+            while let Some((upper, _)) = self.above.last()
+                && !entry.path.starts_with(upper)
+            {
+                self.above.pop();
+            }
 
             let floor = self.above.last().map_or(0, |(_, floor)| *floor);
             if layer < floor || entry.path.as_os_str().is_empty() {
@@ -175,15 +180,18 @@ impl Overlay {
             Rest::None => return Ok(()),
             Rest::Closed(tree) => {
                 let inner = self.path.strip_prefix(current).unwrap_or(Path::new(""));
-                Box::new((current.into(), EntryReader::open(source, tree.root, inner)?))
+                Box::new(OpenTree {
+                    base: current.into(),
+                    reader: EntryReader::open(source, tree.root, inner)?,
+                })
             }
             Rest::Open(open) => {
-                self.loaded -= open.1.loaded;
+                self.loaded -= open.reader.loaded;
                 open
             }
         };
 
-        let (base, reader) = &mut *open;
+        let OpenTree { base, reader } = &mut *open;
         let Some(Entry { path, kind }) = reader.next(source)? else {
             return Ok(());
         };

@@ -14,7 +14,7 @@ use crate::BlobSource;
 /// Reads the listings of trees from a store.
 pub struct StoreLister<'a> {
     source: &'a dyn BlobSource,
-    /// The items of a map usually get the same files.
+    /// The last selection is kept, because the items of a map usually get the same files.
     last: RefCell<Option<Selection>>,
 }
 
@@ -54,10 +54,10 @@ pub fn select_all(
     patterns: &[String],
 ) -> Result<Vec<Entry>, Error> {
     let mut entries = Vec::new();
-    for pattern in patterns
-        .iter()
-        .filter_map(|text| PathPattern::new(text).ok())
-    {
+    for text in patterns {
+        let Ok(pattern) = PathPattern::new(text) else {
+            continue;
+        };
         let selected = select(source, artifacts, &pattern)?.into_entries();
         if entries.is_empty() {
             entries = selected;
@@ -81,10 +81,11 @@ impl ArtifactLister for StoreLister<'_> {
         patterns: &[String],
         visit: FileVisitor<'_>,
     ) -> Result<(), Error> {
-        let last = self.last.take();
-        let selection = match last
-            .filter(|selection| selection.artifacts == artifacts && selection.patterns == patterns)
-        {
+        let reusable = self
+            .last
+            .take()
+            .filter(|selection| selection.artifacts == artifacts && selection.patterns == patterns);
+        let selection = match reusable {
             Some(selection) => selection,
             None => Selection {
                 entries: select_all(self.source, artifacts, patterns)?,
@@ -93,10 +94,9 @@ impl ArtifactLister for StoreLister<'_> {
             },
         };
 
-        selection
-            .entries
-            .iter()
-            .try_for_each(|entry| visit_file(entry, visit))?;
+        for entry in &selection.entries {
+            visit_file(entry, visit)?;
+        }
         self.last.replace(Some(selection));
         Ok(())
     }
@@ -106,8 +106,8 @@ impl ArtifactLister for StoreLister<'_> {
         [left, right]: [&[Artifact]; 2],
         visit: &mut dyn FnMut(PathDifference<'_>),
     ) -> Result<(), Error> {
-        let left = overlay(self.source, left, Path::new(""))?;
-        let mut left = left.entries().iter().peekable();
+        let left_tree = overlay(self.source, left, Path::new(""))?;
+        let mut left = left_tree.entries().iter().peekable();
         let mut report = |path: &Path, kinds: [Option<&EntryKind>; 2]| {
             visit(PathDifference {
                 path,

@@ -130,9 +130,9 @@ impl Tree {
     pub fn new(mut entries: Vec<Entry>) -> Result<Tree, Error> {
         entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
         let mut validator = Validator::default();
-        entries
-            .iter()
-            .try_for_each(|entry| validator.check(entry))?;
+        for entry in &entries {
+            validator.check(entry)?;
+        }
         Ok(Tree {
             entries,
             charge: Charge::default(),
@@ -330,7 +330,8 @@ impl Tree {
         let root = format::encode(&self.entries, &mut |bytes| {
             let blob = Digest::of(&bytes);
             blobs.insert(blob);
-            sink.put_bytes(blob, bytes).map(|()| blob)
+            sink.put_bytes(blob, bytes)?;
+            Ok(blob)
         })?;
         Ok(StoredTree {
             reference: self.reference(root),
@@ -394,10 +395,8 @@ impl Validator {
 /// Rewrites a path that is at or below `link`, so that it no longer leads through that link.
 pub fn through_link(path: &Path, link: &Path, target: &Path) -> PathBuf {
     let mut resolved = link.parent().unwrap_or(link).to_owned();
-    for component in target
-        .components()
-        .chain(path.components().skip(link.iter().count()))
-    {
+    let below_link = path.components().skip(link.iter().count());
+    for component in target.components().chain(below_link) {
         match component {
             Component::ParentDir => {
                 resolved.pop();

@@ -65,9 +65,9 @@ impl<'a> Unpacker<'a> {
             dir: None,
             downloads: Vec::new(),
         };
-        tree.entries()
-            .iter()
-            .try_for_each(|entry| job.write(entry))?;
+        for entry in tree.entries() {
+            job.write(entry)?;
+        }
         job.download()
     }
 
@@ -111,24 +111,27 @@ impl<'a> Unpacker<'a> {
     }
 }
 
-/// Caches know files by their hash, so a file that is not read must not claim that of other data.
+/// Checks the hashes of files whose content is never hashed: objects in buckets, and empty files.
+/// Caches identify a file by its hash, so a false hash would make it pass for other data.
 fn check_identities(tree: &Tree) -> Result<(), Error> {
-    tree.files()
-        .try_for_each(|(path, content)| match &content.location {
+    for (path, content) in tree.files() {
+        match &content.location {
             FileLocation::Bucket(object) if object.identity(content.size) != content.hash => {
-                Err(invalid(format!(
+                return Err(invalid(format!(
                     "`{}` does not have the hash of its object",
                     display_path(path)
-                )))
+                )));
             }
             FileLocation::Unstored if content.size == 0 && content.hash != Digest::of(b"") => {
-                Err(invalid(format!(
+                return Err(invalid(format!(
                     "`{}` does not have the hash of an empty file",
                     display_path(path)
-                )))
+                )));
             }
-            _ => Ok(()),
-        })
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 struct Job<'a> {
@@ -218,15 +221,7 @@ impl Job<'_> {
             return Err(Error::new(Code::NotFound, message).with_detail(HASH_ONLY));
         }
         if let Some(found) = found {
-            self.check(
-                name,
-                path,
-                if found.is_dir() {
-                    Existing::ReplaceAll
-                } else {
-                    Existing::ReplaceFiles
-                },
-            )?;
+            self.check(name, path, needed_to_replace(&found))?;
         }
 
         if is_private {
@@ -280,11 +275,11 @@ impl Job<'_> {
         }
 
         self.reader.copy(content, file, path)?;
-        let modified = self
-            .options
-            .modified
-            .map_or(Ok(()), |time| file.set_modified(time));
-        modified.map_err(|error| Error::storage("write", path, &error))
+        if let Some(time) = self.options.modified {
+            file.set_modified(time)
+                .map_err(|error| Error::storage("write", path, &error))?;
+        }
+        Ok(())
     }
 
     fn download(&mut self) -> Result<(), Error> {
@@ -301,11 +296,7 @@ impl Job<'_> {
             return Ok(());
         }
         if let Ok(found) = fs::symlink_metadata(path) {
-            let needed = if found.is_dir() {
-                Existing::ReplaceAll
-            } else {
-                Existing::ReplaceFiles
-            };
+            let needed = needed_to_replace(&found);
             self.remove_obstacle(name, path, needed)?;
         }
         symlink(target, path).map_err(|error| Error::storage("write", path, &error))
@@ -316,14 +307,7 @@ impl Job<'_> {
         // Deferred downloads and the last directory may be inside it.
         self.download()?;
         self.dir = None;
-        let remove = || -> io::Result<()> {
-            if fs::symlink_metadata(path)?.is_dir() {
-                fs::remove_dir_all(path)
-            } else {
-                fs::remove_file(path)
-            }
-        };
-        remove().map_err(|error| Error::storage("remove", path, &error))
+        remove_file_or_dir(path).map_err(|error| Error::storage("remove", path, &error))
     }
 
     /// Fails unless the options allow replacing what is at `path`.
@@ -344,6 +328,23 @@ impl Job<'_> {
         Err(Error::new(Code::BadProject, message)
             .with_detail(reason)
             .with_help("renaming one of them, or removing the existing path"))
+    }
+}
+
+/// The weakest policy that allows replacing what was found at a path.
+fn needed_to_replace(found: &fs::Metadata) -> Existing {
+    if found.is_dir() {
+        Existing::ReplaceAll
+    } else {
+        Existing::ReplaceFiles
+    }
+}
+
+fn remove_file_or_dir(path: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(path)?.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
     }
 }
 

@@ -33,7 +33,7 @@ struct OpenDir {
     entries: Vec<(OsString, FileType)>,
     /// The innermost followed link on the path. Links below it cannot point above it.
     followed: PathBuf,
-    /// The target of that link, if this directory is it.
+    /// The target of that link, if the link leads directly to this directory.
     target: Option<PathBuf>,
 }
 
@@ -184,7 +184,7 @@ impl Walk {
         if entries.is_empty() {
             return Ok(Some(Found::EmptyDir));
         }
-        entries.sort_unstable_by(|a, b| b.0.cmp(&a.0));
+        entries.sort_unstable_by(|(a, _), (b, _)| b.cmp(a));
         open.push(OpenDir {
             path: path.to_owned(),
             entries,

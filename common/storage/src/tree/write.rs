@@ -19,8 +19,8 @@ pub const PACKED_FILE_BYTES_MAX: u64 = 512 << 10;
 
 /// The destination of a tree.
 pub trait BlobSink {
-    /// Those of these blobs that the destination does not have. It must keep the others as long as
-    /// it would keep new ones.
+    /// Returns the blobs that the destination does not have. It must keep the other blobs as long
+    /// as it would keep new ones.
     fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error>;
 
     /// `blob` is the hash of `bytes`.
@@ -60,7 +60,9 @@ impl PackSize {
     fn ends_after(self, length: u64, hash: Digest, size: u64) -> bool {
         let [a, b, c, d, ..] = hash.0;
         let is_boundary = u64::from(u32::from_le_bytes([a, b, c, d])) % self.0 < size;
-        length >= self.0 * 7 / 4 || length >= self.0 / 4 && is_boundary
+        let length_min = self.0 / 4;
+        let length_max = self.0 * 7 / 4;
+        length >= length_max || (is_boundary && length >= length_min)
     }
 }
 
@@ -162,8 +164,8 @@ impl<'a> TreeWriter<'a> {
             .metadata()
             .map_err(|error| Error::storage("read", &path, &error))?;
         let (hash, size) = self.store(&path, file, metadata.len())?;
-        self.add_stored(path, hash, size, metadata.mode() & 0o100 != 0)
-            .map(|()| hash)
+        self.add_stored(path, hash, size, metadata.mode() & 0o100 != 0)?;
+        Ok(hash)
     }
 
     /// Adds a file whose hash is known. It is read in [`finish`](Self::finish), and only if the

@@ -111,15 +111,15 @@ fn manifest(job: &Job, worker: &WorkerTemplate) -> Json {
     })
 }
 
-/// A new job has no condition yet.
+/// False for a new job, which has no conditions yet.
+fn has_ended(job: &Json) -> bool {
+    let mut conditions = job["status"]["conditions"].as_array().into_iter().flatten();
+    let final_types = ["Complete", "Failed"].map(Json::from);
+    conditions
+        .any(|condition| final_types.contains(&condition["type"]) && condition["status"] == "True")
+}
+
 fn active_jobs(listing: &Json) -> ActiveJobs {
-    let has_ended = |job: &Json| {
-        let mut conditions = job["status"]["conditions"].as_array().into_iter().flatten();
-        let final_types = ["Complete", "Failed"].map(Json::from);
-        conditions.any(|condition| {
-            final_types.contains(&condition["type"]) && condition["status"] == "True"
-        })
-    };
     let jobs = listing["items"]
         .as_array()
         .into_iter()

@@ -49,7 +49,9 @@ impl Agent {
             self.residents.0.retain(|function, check_at| {
                 *check_at = now + RESIDENT_POLL_INTERVAL;
                 let is_leased = leased.contains(function);
-                out.extend((!is_leased).then(|| AgentOutput::ReleaseResidents(function.clone())));
+                if !is_leased {
+                    out.push(AgentOutput::ReleaseResidents(function.clone()));
+                }
                 is_leased
             });
             return;
