@@ -2,13 +2,13 @@
 
 mod admission;
 mod agent;
-mod disk;
+mod disk_shortage;
 mod fence_table;
 mod io;
 mod stream;
 
 pub use agent::{Agent, WorkerIdentity};
-pub use disk::{DiskShortage, DiskUse, FileSystemStats, default_min_free_bytes};
+pub use disk_shortage::{DiskShortage, DiskUse, FileSystemStats, default_min_free_bytes};
 pub use fence_table::{RecoveredLease, RecoveredState};
 pub use io::{AgentInput, AgentOutput, DisconnectReason, StopCause};
 

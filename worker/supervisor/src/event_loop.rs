@@ -12,7 +12,6 @@ use rustix::io::Errno;
 use crate::cgroup::CgroupParents;
 use crate::control::TaskEnd;
 use crate::environment::Environments;
-use crate::fences::FenceSet as StartedFences;
 use crate::fork_servers::ForkKey;
 use crate::limits::{
     BUSY_FLUSH_US, LAZY_FLUSH_US, ORPHAN_SWEEP_INTERVAL_US, PIPE_READ_BYTES_MAX,
@@ -26,6 +25,7 @@ use crate::procfs::Orphans;
 use crate::protocol::{Event, FrameReader, OnClose, Stream, unread_file};
 use crate::spawn::{SpawnError, Spawned};
 use crate::spawners::{FinishedJob, JobOutcome, Spawners};
+use crate::started_fences::FenceSet as StartedFences;
 use crate::task::{Process, Task};
 use crate::task_table::TaskTable;
 use crate::watchdog::Watchdog;

@@ -28,12 +28,12 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod calls;
-mod filter;
 mod network;
 mod observe;
 mod paths;
 mod recorder;
 pub mod report;
+mod seccomp_filter;
 mod tracee;
 mod tracer;
 

@@ -13,10 +13,10 @@ use dagmar_storage::trace::{ListingFilter, TracedPath};
 use libc::c_int;
 
 use crate::calls::{self, Call, Follow, OpenFlags, PathArgument};
-use crate::filter;
 use crate::network::{Address, Network};
 use crate::paths::{Paths, real_target};
 use crate::report::{Found, Report, Seen};
+use crate::seccomp_filter;
 use crate::tracee::Tracee;
 
 const ANNOUNCEMENT_PREFIX: &[u8] = b"/dev/null/dagmar/";
@@ -79,7 +79,7 @@ impl Recorder {
         let call = thread.system_call()?;
         let arguments = call.arguments;
         match calls::by_number(call.number) {
-            Some(known) if call.architecture == filter::ARCHITECTURE => {
+            Some(known) if call.architecture == seccomp_filter::ARCHITECTURE => {
                 self.record(known, Stop { thread, arguments })
             }
             _ => Err(io::Error::other("it was built for another architecture")),

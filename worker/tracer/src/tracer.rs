@@ -12,8 +12,8 @@ use dagmar_supervisor::limits::LINGER_US;
 use libc::c_int;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
-use crate::filter;
 use crate::recorder::Recorder;
+use crate::seccomp_filter;
 
 use crate::tracee::Tracee;
 
@@ -69,7 +69,7 @@ pub fn run(report: PathBuf, program: &OsStr, arguments: &[OsString]) -> io::Resu
 fn execute(mut attached: PipeReader, program: &OsStr, arguments: &[OsString]) -> ! {
     if attached.read_exact(&mut [0]).is_ok() {
         // The tracer notices a failure, since it sees no call.
-        let _ = filter::install();
+        let _ = seccomp_filter::install();
     }
     #[allow(
         clippy::disallowed_methods,

@@ -15,6 +15,7 @@ mod overlay;
 #[cfg(test)]
 mod tests;
 mod unpack;
+mod validation;
 mod walk;
 mod write;
 
@@ -24,7 +25,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 pub use contents::{ContentReader, StoredContents};
-use dagmar_common::data::{FileContent, FileLocation, TreeRef, display_path, is_plain_path};
+use dagmar_common::data::{FileContent, FileLocation, TreeRef, display_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::{
@@ -38,6 +39,8 @@ pub use lister::{StoreLister, select_all};
 pub use overlay::{overlay, select};
 use sha2::{Digest as _, Sha256};
 pub use unpack::{Existing, Unpacker};
+use validation::Validator;
+pub use validation::stays_inside;
 pub use walk::{Found, Unsupported, Walk};
 pub use write::{
     BlobSink, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, TreeWriter, changed_while_stored,
@@ -350,48 +353,6 @@ impl Tree {
     }
 }
 
-/// Checks the entries of a tree one by one, in their order.
-#[derive(Default)]
-struct Validator {
-    previous: Option<PathBuf>,
-    entries: usize,
-    name_bytes: usize,
-}
-
-impl Validator {
-    fn check(&mut self, entry: &Entry) -> Result<(), Error> {
-        let Entry { path, kind } = entry;
-        let reject = |reason: &str| Err(invalid(format!("`{}` {reason}", display_path(path))));
-        if !is_plain_path(path) {
-            return reject("is not a plain relative path");
-        }
-
-        // A path sorts directly before its descendants. Without this check, a file could be written
-        // through a link.
-        if self
-            .previous
-            .as_ref()
-            .is_some_and(|previous| **path < **previous || path.starts_with(previous))
-        {
-            return reject("is out of order, repeated, or below a file or link");
-        }
-
-        if matches!(kind, EntryKind::Link(target) if !stays_inside(path, target)) {
-            return reject("is a link that points outside the directory");
-        }
-
-        self.name_bytes += entry.name_bytes();
-        self.entries += 1;
-        if self.entries > TREE_ENTRIES_MAX || self.name_bytes > TREE_NAMES_BYTES_MAX {
-            return Err(too_large());
-        }
-
-        path.as_ref()
-            .clone_into(self.previous.get_or_insert_default());
-        Ok(())
-    }
-}
-
 /// Rewrites a path that is at or below `link`, so that it no longer leads through that link.
 pub fn through_link(path: &Path, link: &Path, target: &Path) -> PathBuf {
     let mut resolved = link.parent().unwrap_or(link).to_owned();
@@ -406,26 +367,6 @@ pub fn through_link(path: &Path, link: &Path, target: &Path) -> PathBuf {
         }
     }
     resolved
-}
-
-/// Whether a link points inside its directory tree. `..` is allowed only at the start, because
-/// after a name its meaning depends on whether that name is a link.
-pub fn stays_inside(link: &Path, target: &Path) -> bool {
-    let depth = link.components().count().saturating_sub(1);
-    let mut components = target
-        .components()
-        .filter(|component| *component != Component::CurDir)
-        .peekable();
-    let mut up = 0;
-    while components.next_if_eq(&Component::ParentDir).is_some() {
-        up += 1;
-    }
-
-    let bytes = target.as_os_str().as_bytes();
-    up <= depth
-        && components.all(|component| matches!(component, Component::Normal(_)))
-        && bytes.len() <= TREE_PATH_BYTES_MAX
-        && !bytes.contains(&0)
 }
 
 fn invalid(reason: String) -> Error {

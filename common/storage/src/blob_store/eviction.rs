@@ -1,0 +1,209 @@
+//! Eviction from a blob cache: the least recently used blobs go first, and pinned blobs stay.
+
+use std::collections::HashMap;
+use std::fs;
+use std::ops::Deref;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+
+use super::BlobStore;
+
+/// How often a cache is scanned while it receives as many bytes as its limit.
+const SCANS_PER_FILL: u64 = 16;
+/// Blobs used more recently than this are not evicted, even if the cache is over its limit.
+const MIN_CACHE_AGE: Duration = Duration::from_secs(600);
+
+#[derive(Debug)]
+pub(super) struct CacheLimit {
+    bytes_max: AtomicU64,
+    /// Bytes added since the last scan.
+    added_bytes: AtomicU64,
+}
+
+/// Blobs that a cache does not evict, because it may have the only copy.
+#[derive(Debug)]
+pub struct PinnedBlobs<'a> {
+    store: &'a BlobStore,
+    blobs: Vec<Digest>,
+}
+
+impl Deref for PinnedBlobs<'_> {
+    type Target = [Digest];
+
+    fn deref(&self) -> &[Digest] {
+        &self.blobs
+    }
+}
+
+impl Drop for PinnedBlobs<'_> {
+    fn drop(&mut self) {
+        let mut pinned = self.store.pinned();
+        for blob in &self.blobs {
+            if let Some(count @ 2..) = pinned.remove(blob) {
+                pinned.insert(*blob, count - 1);
+            }
+        }
+    }
+}
+
+impl BlobStore {
+    /// Opens a cache, which evicts the least recently used blobs beyond `bytes_max`.
+    pub fn open_cache(root: &Path, bytes_max: u64) -> Result<BlobStore, Error> {
+        let cache = Some(CacheLimit {
+            bytes_max: bytes_max.into(),
+            added_bytes: AtomicU64::new(0),
+        });
+        Ok(BlobStore {
+            cache,
+            ..BlobStore::open(root)?
+        })
+    }
+
+    /// Marks a blob as recently used, which delays its eviction from a cache.
+    pub(super) fn touch(&self, blob: Digest) {
+        if self.is_cache() {
+            self.renew(blob);
+        }
+    }
+
+    /// Keeps this process from evicting blobs, also those that it has yet to commit.
+    pub fn pin(&self, blobs: Vec<Digest>) -> PinnedBlobs<'_> {
+        let mut pinned = self.pinned();
+        for blob in blobs.iter() {
+            *pinned.entry(*blob).or_default() += 1;
+        }
+        PinnedBlobs { store: self, blobs }
+    }
+
+    fn pinned(&self) -> MutexGuard<'_, HashMap<Digest, usize>> {
+        self.pinned.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns false if the blob is pinned.
+    fn evict_blob(&self, blob: Digest) -> Result<bool, Error> {
+        let pinned = self.pinned();
+        if pinned.contains_key(&blob) {
+            return Ok(false);
+        }
+        self.remove(&[blob])?;
+        Ok(true)
+    }
+
+    /// Counts the bytes of a commit, and enforces the limit of a cache when a scan is due.
+    pub(super) fn record_growth(&self, bytes: u64) {
+        let Some(CacheLimit {
+            bytes_max,
+            added_bytes,
+        }) = &self.cache
+        else {
+            return;
+        };
+
+        let bytes_max = bytes_max.load(Ordering::Relaxed);
+        if added_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
+            added_bytes.store(0, Ordering::Relaxed);
+            let excess = |total: u64| total.saturating_sub(bytes_max);
+            if let Err(error) = self.shrink(excess, MIN_CACHE_AGE, &HashMap::new()) {
+                tracing::warn!("cannot evict files: {error}");
+            }
+        }
+    }
+
+    /// Changes the limit of a cache, and evicts what exceeds it.
+    pub fn resize(&self, bytes_max: u64) -> Result<(), Error> {
+        if let Some(cache) = &self.cache {
+            cache.bytes_max.store(bytes_max, Ordering::Relaxed);
+        }
+        self.evict_except(
+            |total| total.saturating_sub(bytes_max),
+            &HashMap::new(),
+            true,
+        )
+    }
+
+    /// Evicts up to `bytes` from a cache, least recently used first. Unless `is_idle`, recently
+    /// used blobs stay, because a step may be about to read them.
+    pub fn evict(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
+        self.evict_except(|_| bytes, &HashMap::new(), is_idle)
+    }
+
+    /// Evicts `bytes`, but not the `needed` blobs, and nothing if the others add up to less.
+    /// Recently used blobs go too: their readers fetch them again.
+    pub fn make_room(&self, bytes: u64, needed: &HashMap<Digest, u64>) -> Result<(), Error> {
+        self.evict_except(|total| if total < bytes { 0 } else { bytes }, needed, true)
+    }
+
+    fn evict_except(
+        &self,
+        excess: impl Fn(u64) -> u64,
+        needed: &HashMap<Digest, u64>,
+        is_idle: bool,
+    ) -> Result<(), Error> {
+        if self.cache.is_none() {
+            return Ok(());
+        }
+        let min_age = if is_idle {
+            Duration::ZERO
+        } else {
+            MIN_CACHE_AGE
+        };
+        self.shrink(excess, min_age, needed)
+    }
+
+    /// `excess` maps the total size of the blobs that are not `needed` to the bytes to evict.
+    fn shrink(
+        &self,
+        excess: impl Fn(u64) -> u64,
+        min_age: Duration,
+        needed: &HashMap<Digest, u64>,
+    ) -> Result<(), Error> {
+        let mut blobs = Vec::new();
+        let mut total = 0;
+        for blob in self.list()? {
+            if needed.contains_key(&blob) {
+                continue;
+            }
+            // Another thread may have evicted it.
+            if let Ok(metadata) = fs::metadata(self.path(blob))
+                && let Ok(used) = metadata.modified()
+            {
+                total += metadata.len();
+                blobs.push((used, metadata.len(), blob));
+            }
+        }
+
+        blobs.sort();
+        let mut excess = excess(total);
+        for (used, size, blob) in blobs {
+            if excess == 0 || used.elapsed().is_ok_and(|age| age < min_age) {
+                break;
+            }
+            if self.evict_blob(blob)? {
+                excess = excess.saturating_sub(size);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes cached blobs, except recently used ones, which a step may be about to read. Returns
+    /// whether all were removed.
+    pub fn remove_unused(&self, blobs: &[Digest]) -> Result<bool, Error> {
+        let mut are_all_removed = true;
+        for blob in blobs {
+            if self.is_recently_used(*blob) || !self.evict_blob(*blob)? {
+                are_all_removed = false;
+            }
+        }
+        Ok(are_all_removed)
+    }
+
+    fn is_recently_used(&self, blob: Digest) -> bool {
+        self.last_used(blob)
+            .is_some_and(|at| at.elapsed().map_or(true, |age| age < MIN_CACHE_AGE))
+    }
+}
