@@ -169,7 +169,7 @@ impl MeteredRecord for Trace {
     const KIND: EnvelopeKind = EnvelopeKind::Trace;
     const VERSION: u16 = 1;
     const FILE_BYTES_MAX: u64 = 512 << 20;
-    const FIELD_BYTES: usize = 36;
+    const FIELD_BYTES: usize = 40;
 
     fn set_charge(&mut self, charge: Charge) {
         self.charge = charge;
