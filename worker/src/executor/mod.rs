@@ -12,7 +12,7 @@ mod exit_recovery;
 pub mod gpus;
 pub(crate) mod journal;
 mod listener;
-mod oom;
+mod oom_detector;
 pub(crate) mod plugin;
 pub mod process;
 pub mod resident_assignment;

@@ -21,7 +21,7 @@ use super::backlog::Backlog;
 use super::disk_use::TrialFiles;
 use super::gpus::GpuAllocator;
 use super::journal::{Journal, JournalEntry};
-use super::oom::OomDetector;
+use super::oom_detector::OomDetector;
 use crate::logs::metrics::MetricFile;
 use crate::logs::segments::LogStore;
 use crate::run_as;

@@ -13,6 +13,7 @@ use crate::cgroup::CgroupParents;
 use crate::control::TaskEnd;
 use crate::environment::Environments;
 use crate::fork_servers::ForkKey;
+use crate::limit_enforcement::Watchdog;
 use crate::limits::{
     BUSY_FLUSH_US, LAZY_FLUSH_US, ORPHAN_SWEEP_INTERVAL_US, PIPE_READ_BYTES_MAX,
     POLL_TIMEOUT_MAX_US,
@@ -28,7 +29,6 @@ use crate::spawners::{FinishedJob, JobOutcome, Spawners};
 use crate::started_fences::FenceSet as StartedFences;
 use crate::task::{Process, Task};
 use crate::task_table::TaskTable;
-use crate::watchdog::Watchdog;
 use crate::{clock, shutdown};
 
 /// Epoll tokens of files that belong to no task.

@@ -24,6 +24,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions};
 
 use crate::cgroup::Cgroup;
 use crate::environment::{Environment, FENCE_VARIABLE};
+use crate::limit_enforcement::unreclaimable_memory;
 use crate::limits::{
     COLD_KEY_TTL_US, FORK_KEYS_MAX, FORK_SERVER_TIMEOUT_US, FORK_SERVERS_MAX, IMPORT_WAIT_US,
 };
@@ -31,7 +32,6 @@ use crate::packed::PackedStrings;
 use crate::protocol::{ProcessExit, Usage};
 use crate::spawn::Job;
 use crate::sync::lock;
-use crate::watchdog::unreclaimable_memory;
 use crate::{clock, sys};
 
 /// A placeholder for the fence in a server's initial environment. Each fork overwrites it.

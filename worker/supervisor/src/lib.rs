@@ -18,6 +18,7 @@ mod event_loop;
 mod file_limit;
 mod fork_servers;
 mod guard;
+mod limit_enforcement;
 pub mod limits;
 pub mod locks;
 pub mod masks;
@@ -37,7 +38,6 @@ mod sys;
 mod task;
 mod task_table;
 pub mod time_limit;
-mod watchdog;
 
 use std::io;
 use std::os::fd::OwnedFd;

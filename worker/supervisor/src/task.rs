@@ -20,6 +20,7 @@ use crate::cgroup::Cgroup;
 use crate::clock;
 use crate::fork_servers::Fork;
 use crate::guard::Guard;
+use crate::limit_enforcement::Meter;
 use crate::limits::LINGER_US;
 use crate::masks::Masks;
 use crate::output::{Pipe, TaskOutput};
@@ -27,7 +28,6 @@ use crate::protocol::{ExitCause, Exited, Limits, ProcessExit, Spawn, Started};
 use crate::resident_processes::Resident;
 use crate::spawn::Spawned;
 use crate::time_limit::TimeLimit;
-use crate::watchdog::Meter;
 
 pub struct Task {
     pub fence: u64,

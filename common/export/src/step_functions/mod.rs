@@ -4,7 +4,7 @@
 //! applies the coordinator's rules. The States Language has no DAGs, so the steps of a section run
 //! in rounds: all steps of a round end before the next round starts.
 
-mod frames;
+mod composites;
 mod states;
 #[cfg(test)]
 mod tests;

@@ -4,12 +4,12 @@
 //! sent is recovered by the worker's next hello, so nothing here is durable.
 
 mod effects;
-mod heartbeats;
 mod hello;
 mod known_worker;
 mod quorum;
 mod session;
 mod state_view;
+mod worker_liveness;
 
 #[cfg(test)]
 mod tests;
