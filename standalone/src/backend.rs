@@ -121,6 +121,14 @@ impl StandaloneBackend {
         archive.is_some_and(|archive| archive.manifest.record.generation >= live_generation())
     }
 
+    /// Removes what a process left that died before its retry of this run was accepted.
+    fn discard_unaccepted_retry(&self, run: &RunId) -> Result<(), Error> {
+        // Only the replay in `open` can tell whether the log has the submission.
+        self.with_run(run, |_| Ok(()))
+    }
+
+    /// An interrupted run is replayed from its log. If the log lacks the submission, the run was
+    /// never acknowledged: its live directory is discarded, and this fails.
     fn open(&self, run: &RunId, location: &Location) -> Result<Arc<dyn RunAccess>, Error> {
         match location {
             Location::Archive => {
@@ -211,6 +219,9 @@ impl RunBackend for StandaloneBackend {
         if let Some(access) = owned {
             return call(&*access);
         }
+
+        // A run can end, be interrupted or be resumed during the call. If the call fails and the
+        // run is somewhere else by then, it is repeated there.
         let mut location = self.locate(run)?;
         for _ in 0..MOVES_MAX {
             let error = match self.open(run, &location).and_then(|access| call(&*access)) {
@@ -231,8 +242,7 @@ impl RunBackend for StandaloneBackend {
         }
         archiving::clean_up(&self.project)?;
         if self.settled_presence(run)? == Some(RunPresence::Interrupted) {
-            // Opening the run discards a retry that was never accepted.
-            self.with_run(run, |_| Ok(()))?;
+            self.discard_unaccepted_retry(run)?;
         }
 
         match self.locate(run)? {

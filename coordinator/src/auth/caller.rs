@@ -66,7 +66,8 @@ impl Identity {
         }
     }
 
-    /// A caller without a row, which has its role in the default scope.
+    /// A caller that is not among the members in the replicated state, so no grants are stored for
+    /// it. It gets `role` wherever that role applies by default.
     pub fn unlisted(name: &str, role: Role, credential: Credential) -> Identity {
         let name = name.to_owned();
         let grants = Grants::new(role, &role.default_scope());

@@ -1,5 +1,5 @@
-//! The thread that opens new namespaces, and passes the leader's tasks on to theirs. The driver
-//! cannot do that, because opening a namespace waits for the disk.
+//! The thread that opens new namespaces, and passes each of the leader's tasks to its namespace.
+//! The driver cannot do that, because opening a namespace waits for the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

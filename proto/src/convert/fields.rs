@@ -35,6 +35,16 @@ pub(super) use wire_field;
 ///
 /// A row is `field [=> name in the message] [with module]`. The module converts the field instead of
 /// [`plain`].
+///
+/// ```text
+/// wire_struct! {
+///     TimelineRow <=> TimelineRow {
+///         label,
+///         ready_at => ready_time,
+///         path with step_path,
+///     }
+/// }
+/// ```
 macro_rules! wire_struct {
     ($ours:ident <=> $wire:ident {
         $($field:ident $(=> $renamed:ident)? $(with $module:ident)?,)+

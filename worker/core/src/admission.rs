@@ -58,10 +58,7 @@ impl Admission {
         self.parked.insert(start.fence, (trial, start));
     }
 
-    /// Takes the first eligible trial that fits now; ineligible trials block no others. A
-    /// trial with execution guarantees is dispatched only when it can start at
-    /// once: if the supervisor dies, a trial queued there counts as started, and the deadline of an
-    /// exclusive one may pass while it waits.
+    /// Takes the first eligible trial that fits now; ineligible trials block no others.
     pub fn next(&mut self, is_eligible: impl Fn(&StartTrial) -> bool) -> Option<StartTrial> {
         let first = self.waiting.values().find(|start| is_eligible(start))?;
         let fence = if self.fits(first) {
@@ -87,6 +84,9 @@ impl Admission {
             .copied()
             .unwrap_or(0);
         let is_shared = own_millis < self.dispatched_millis;
+
+        // A trial with execution guarantees must not wait in the supervisor's queue. There it would
+        // count as started if the supervisor dies, and an exclusive trial could miss its deadline.
         let oversubscription = if is_shared || !start.task.guarantees.is_none() {
             1
         } else if start.code_snapshot.is_some() || !start.task.catalog.is_empty() {

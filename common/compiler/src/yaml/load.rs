@@ -1,6 +1,7 @@
 //! The YAML loader: builds the tree, reports errors of YAML itself, and enforces its bounds.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::ControlFlow;
 
 use dagmar_common::limits::{PIPELINE_DEPTH_MAX, PIPELINE_FILE_BYTES_MAX, PIPELINE_YAML_NODES_MAX};
 use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
@@ -38,7 +39,7 @@ fn load_with_limit<'t>(text: &'t str, max_nodes: u64, report: &mut Report<'_>) -
         root: None,
     };
     for event in Parser::new_from_str_with_options(text, options) {
-        let is_readable = match event {
+        let flow = match event {
             Ok((event, span)) => {
                 let range = span.byte_range().unwrap_or_default();
                 let tag = span
@@ -49,10 +50,10 @@ fn load_with_limit<'t>(text: &'t str, max_nodes: u64, report: &mut Report<'_>) -
             }
             Err(error) => {
                 loader.report_syntax(&error, text);
-                false
+                ControlFlow::Break(())
             }
         };
-        if !is_readable {
+        if flow.is_break() {
             return None;
         }
     }
@@ -79,6 +80,9 @@ struct Loader<'l, 'r, 't> {
     root: Option<NodeId>,
 }
 
+/// The parser numbers anchors from 1, and gives this to a node without one.
+const NO_ANCHOR: usize = 0;
+
 /// A collection that is still being read.
 struct OpenCollection {
     start: SourceSpan,
@@ -103,13 +107,13 @@ struct Subtree {
 }
 
 impl<'t> Loader<'_, '_, 't> {
-    /// Takes one event of the parser; false if reading cannot continue.
+    /// Takes one event of the parser; breaks if reading cannot continue.
     fn handle_event(
         &mut self,
         event: Event<'t>,
         span: SourceSpan,
         tag_span: Option<SourceSpan>,
-    ) -> bool {
+    ) -> ControlFlow<()> {
         match event {
             Event::DocumentStart(..) => {
                 self.documents += 1;
@@ -119,9 +123,9 @@ impl<'t> Loader<'_, '_, 't> {
                     self.report
                         .error(DiagnosticCode::MultipleDocuments, span, message)
                         .help(help);
-                    return false;
+                    return ControlFlow::Break(());
                 }
-                true
+                ControlFlow::Continue(())
             }
             Event::Scalar(text, style, anchor, tag) => {
                 let is_plain = style == ScalarStyle::Plain;
@@ -144,18 +148,18 @@ impl<'t> Loader<'_, '_, 't> {
                 self.report
                     .error(DiagnosticCode::Alias, span, message)
                     .help(help);
-                self.leaf(Content::Invalid, span, 0)
+                self.leaf(Content::Invalid, span, NO_ANCHOR)
             }
-            _ => true,
+            _ => ControlFlow::Continue(()),
         }
     }
 
-    fn leaf(&mut self, content: Content<'t>, span: SourceSpan, anchor: usize) -> bool {
+    fn leaf(&mut self, content: Content<'t>, span: SourceSpan, anchor: usize) -> ControlFlow<()> {
         let bytes = content.text().len();
         self.expanded_bytes += bytes;
         let id = self.push(Node {
             span,
-            has_anchor: anchor != 0,
+            has_anchor: anchor != NO_ANCHOR,
             content,
         });
         self.attach(
@@ -171,7 +175,7 @@ impl<'t> Loader<'_, '_, 't> {
         )
     }
 
-    fn begin(&mut self, start: SourceSpan, anchor: usize, is_map: bool) -> bool {
+    fn begin(&mut self, start: SourceSpan, anchor: usize, is_map: bool) -> ControlFlow<()> {
         self.open.push(OpenCollection {
             start,
             anchor,
@@ -181,12 +185,12 @@ impl<'t> Loader<'_, '_, 't> {
             height: 1,
             bytes_before: self.expanded_bytes,
         });
-        true
+        ControlFlow::Continue(())
     }
 
-    fn end(&mut self, span: SourceSpan) -> bool {
+    fn end(&mut self, span: SourceSpan) -> ControlFlow<()> {
         let Some(open) = self.open.pop() else {
-            return true;
+            return ControlFlow::Continue(());
         };
         let content = if open.is_map {
             self.mapping(&open.items)
@@ -201,7 +205,7 @@ impl<'t> Loader<'_, '_, 't> {
         self.record_origin(full_span, &content);
         let id = self.push(Node {
             span: full_span,
-            has_anchor: open.anchor != 0,
+            has_anchor: open.anchor != NO_ANCHOR,
             content,
         });
         let bytes = self.expanded_bytes - open.bytes_before;
@@ -228,11 +232,11 @@ impl<'t> Loader<'_, '_, 't> {
         }
     }
 
-    fn alias(&mut self, anchor: usize, span: SourceSpan) -> bool {
+    fn alias(&mut self, anchor: usize, span: SourceSpan) -> ControlFlow<()> {
         let Some(subtree) = self.anchors.get(&anchor).copied() else {
             let message = "this alias is inside its own anchor";
             self.report.error(DiagnosticCode::Alias, span, message);
-            return self.leaf(Content::Invalid, span, 0);
+            return self.leaf(Content::Invalid, span, NO_ANCHOR);
         };
 
         self.expanded_bytes += subtree.bytes;
@@ -243,9 +247,9 @@ impl<'t> Loader<'_, '_, 't> {
             self.report
                 .error(DiagnosticCode::TooLarge, span, message)
                 .help(help);
-            return false;
+            return ControlFlow::Break(());
         }
-        self.attach(subtree, subtree.size, 0, span)
+        self.attach(subtree, subtree.size, NO_ANCHOR, span)
     }
 
     /// Adds a finished node to its parent. `added_nodes` is the number of nodes it adds to a walk
@@ -256,17 +260,17 @@ impl<'t> Loader<'_, '_, 't> {
         added_nodes: u64,
         anchor: usize,
         span: SourceSpan,
-    ) -> bool {
-        if anchor != 0 {
+    ) -> ControlFlow<()> {
+        if anchor != NO_ANCHOR {
             self.anchors.insert(anchor, subtree);
         }
         if self.open.len() + subtree.height > PIPELINE_DEPTH_MAX + 1 {
             self.report_depth(span);
-            return false;
+            return ControlFlow::Break(());
         }
         let Some(parent) = self.open.last_mut() else {
             self.root = Some(subtree.id);
-            return true;
+            return ControlFlow::Continue(());
         };
 
         parent.items.push(subtree.id);
@@ -282,9 +286,9 @@ impl<'t> Loader<'_, '_, 't> {
             self.report
                 .error(DiagnosticCode::TooLarge, span, message)
                 .help(help);
-            return false;
+            return ControlFlow::Break(());
         }
-        true
+        ControlFlow::Continue(())
     }
 
     fn push(&mut self, node: Node<'t>) -> NodeId {

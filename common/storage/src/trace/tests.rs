@@ -1,9 +1,8 @@
 use std::fs;
 
 use dagmar_common::data::{FileContent, FileLocation};
-use tempfile::TempDir;
-
 use dagmar_common::encoding;
+use tempfile::TempDir;
 
 use super::*;
 use crate::BlobStore;

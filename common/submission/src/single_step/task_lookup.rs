@@ -39,7 +39,8 @@ pub(super) fn only_task_of_frame(graph: &Graph, path: &str) -> Option<String> {
     matches!(body.kind(node), NodeKind::Task(_)).then(|| format!("{path}.{}", body.name(node)))
 }
 
-/// The error for a `step` that is the frame at `frame_path`, or its composite.
+/// The error for a `step` such as `each` or `each[3]`, which contains tasks but is none. It suggests
+/// the first step of `body`, below `frame_path`.
 fn not_a_task(graph: &Graph, step: &str, frame_path: &str, body: SectionNo) -> Error {
     let body = graph.section(body);
     let inner = body.nodes().next().map_or("STEP", |node| body.name(node));
@@ -58,6 +59,8 @@ pub(super) fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g
         return Err(not_a_task(graph, step, &path, body));
     }
 
+    // A dot path alternates between steps and their frames: `each[3].ask` is `each.3.ask`. Each
+    // round takes one such pair. Leaving the loop means that the path does not exist.
     let mut section = SectionNo(0);
     let mut parts = path.split('.');
     let mut frames = Vec::new();
