@@ -3,6 +3,7 @@
 use std::io;
 
 use crossbeam_channel::{Receiver, bounded};
+use dagmar_common::ids::Digest;
 use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_replica::SnapshotMeta;
 
@@ -63,17 +64,30 @@ impl SnapshotWriter {
 pub fn write(
     frozen: FrozenState,
     meta: SnapshotMeta,
+    store: Box<dyn SnapshotStore>,
+) -> Result<SavedSnapshot, StoreError> {
+    write_chunks(move |sink| frozen.write(sink), meta, store)
+}
+
+type ChunkSink<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
+
+fn write_chunks(
+    pack: impl FnOnce(ChunkSink<'_>) -> io::Result<Digest> + Send,
+    meta: SnapshotMeta,
     mut store: Box<dyn SnapshotStore>,
 ) -> Result<SavedSnapshot, StoreError> {
     let (sender, packed) = bounded::<Option<Vec<u8>>>(CHUNKS_MAX);
-    let mut chunks = Chunks { packed, bytes: 0 };
     std::thread::scope(|scope| {
         scope.spawn(move || {
             let send = |chunk| sender.send(chunk).map_err(io::Error::other);
-            let packed = frozen.write(&mut |chunk| send(Some(chunk.to_vec())));
+            let packed = pack(&mut |chunk| send(Some(chunk.to_vec())));
             // Packing fails only when writing has failed, and that error is returned below.
             let _ = packed.and_then(|_| send(None));
         });
+
+        // The receiver must be dropped before the scope waits for the packing thread, which would
+        // otherwise block on the full channel after a failed write.
+        let mut chunks = Chunks { packed, bytes: 0 };
         store.save(&meta, &mut chunks)?;
         Ok(SavedSnapshot {
             meta,
@@ -101,5 +115,38 @@ impl Iterator for Chunks {
             // A partial snapshot must never be mistaken for a complete one.
             Err(_) => panic!("cannot serialise the snapshot"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct BrokenDisk;
+
+    impl SnapshotStore for BrokenDisk {
+        fn save(
+            &mut self,
+            _: &SnapshotMeta,
+            _: &mut dyn Iterator<Item = Vec<u8>>,
+        ) -> Result<(), StoreError> {
+            Err(StoreError::NoLog { path: "log".into() })
+        }
+
+        fn load(&self, _: &SnapshotMeta, _: ChunkSink<'_>) -> Result<(), StoreError> {
+            Ok(())
+        }
+
+        fn list(&self) -> Result<Vec<SnapshotMeta>, StoreError> {
+            Ok(Vec::new())
+        }
+    }
+
+    #[test]
+    fn a_failed_write_is_reported_while_chunks_are_left() {
+        let endless = |sink: ChunkSink<'_>| loop {
+            sink(b"chunk")?;
+        };
+        assert!(write_chunks(endless, SnapshotMeta::default(), Box::new(BrokenDisk)).is_err());
     }
 }
