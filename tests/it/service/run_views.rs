@@ -180,3 +180,33 @@ steps:
         target.wait(&run);
     });
 }
+
+#[test]
+fn a_timeline_of_several_pages_is_complete() {
+    const ITEMS: usize = 2_500;
+    let pipeline = format!(
+        "
+parameters: {{numbers: {:?}}}
+steps:
+  each:
+    type: map
+    iterate_on: numbers
+    iterate_as: number
+    branch: {{steps: {{nothing: {{type: stub}}}}}}
+",
+        Vec::from_iter(0..ITEMS)
+    );
+
+    on_each_backend(&pipeline, |target| {
+        let run = target.start("r", &[]);
+        target.wait(&run);
+
+        let query = TimelineQuery {
+            path: "each".into(),
+            limit: ITEMS,
+            ..TimelineQuery::default()
+        };
+        let timeline = target.service.timeline(&run, &query).unwrap();
+        assert_eq!(timeline.rows.len(), ITEMS);
+    });
+}

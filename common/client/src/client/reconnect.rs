@@ -11,7 +11,7 @@ use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
 use dagmar_common::step_path::format_step_path;
-use dagmar_proto::convert::is_transport_error;
+use dagmar_proto::convert::{from_status, is_transport_error};
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
 use tonic::{Response, Status, Streaming};
@@ -190,9 +190,10 @@ impl Client {
                 ),
                 Err(status) => {
                     let error = self.target.to_error(&status);
-                    // A coordinator that shuts down gracefully reports `Interrupted`.
-                    let is_disconnected =
-                        is_transport_error(&status) || error.code == Code::Interrupted;
+                    // A coordinator that shuts down gracefully reports `Interrupted`, which `error`
+                    // no longer shows.
+                    let is_disconnected = is_transport_error(&status)
+                        || from_status(&status).code == Code::Interrupted;
                     (error, is_disconnected)
                 }
             };

@@ -81,12 +81,12 @@ impl Client {
         loop {
             let skip = query.offset + timeline.rows.len();
             let limit = query.limit - timeline.rows.len();
-            let query = TimelineQuery {
+            let page_query = TimelineQuery {
                 offset: skip,
                 limit,
                 ..query.clone()
             };
-            let request = timeline_request(run, &query);
+            let request = timeline_request(run, &page_query);
             let mut service = self.diagram_service();
             let response = self.call(|_| async move { service.get_timeline(request).await })?;
             let page = timeline_from_wire(response).map_err(malformed_error)?;
