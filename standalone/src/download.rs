@@ -220,7 +220,8 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
             match entry.kind {
                 EntryKind::Archive { .. } => archives.push((segment.clone(), entry)),
                 EntryKind::Removal(_) => {
-                    removals.insert(entry.run, entry.generation);
+                    let removed = removals.entry(entry.run).or_insert(entry.generation);
+                    *removed = entry.generation.max(*removed);
                 }
                 EntryKind::Output(_) | EntryKind::OutputComplete => {}
             }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use dagmar_common::context::StoreConfig;
 use dagmar_common::error::Error;
 use dagmar_common::lease::LogRange;
+use dagmar_common::record::watch::LogStream;
 use dagmar_integrations::sinks::EndedRun;
 use dagmar_runs::archive::Archive;
 use dagmar_storage::SharedStore;
@@ -136,7 +137,9 @@ fn write_outputs(
         let mut file = BufWriter::new(File::create(&path).map_err(to_error)?);
         let mut written = Ok(());
         logs::read(&archive.logs(), output, &mut |text| {
-            written = file.write_all(text.bytes);
+            if text.stream != LogStream::Metrics {
+                written = file.write_all(text.bytes);
+            }
             written.is_ok()
         })?;
         written.and_then(|()| file.flush()).map_err(to_error)?;
