@@ -142,7 +142,7 @@ fn read_priority(field: Field<'_>, report: &mut Report<'_>) -> Option<i32> {
         .text
         .parse()
         .ok()
-        .filter(|number: &i32| number.abs() <= PRIORITY_MAX);
+        .filter(|number: &i32| (-PRIORITY_MAX..=PRIORITY_MAX).contains(number));
     if number.is_none() {
         let found = describe_value(field.value);
         let message = format!(

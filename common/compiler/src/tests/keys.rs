@@ -132,6 +132,13 @@ fn resources_labels_and_priorities_are_validated() {
         ],
     );
     check_task(
+        "priority: -2147483648",
+        &[
+            "2:29 E0119 `priority` must be an integer from -1000000 to 1000000, found \
+             `-2147483648` (higher priorities run first)",
+        ],
+    );
+    check_task(
         "priority: high",
         &[
             "2:29 E0119 `priority` must be an integer from -1000000 to 1000000, found `high` (\
