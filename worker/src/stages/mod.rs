@@ -511,7 +511,10 @@ impl Stages {
                         }
                         return Some(StagedTrial::Prepared(start, prepared));
                     }
-                    self.workspaces.attempts.release(start.fence);
+                    if let Some(scratch) = self.workspaces.attempts.release(start.fence) {
+                        // The threads run already: one of them has sent this result.
+                        let _ = self.jobs.send(Job::Remove(scratch, None));
+                    }
                 }
                 JobResult::CacheHit(outcome, unused) => {
                     if let Some(prepared) = unused {
