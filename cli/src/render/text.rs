@@ -38,6 +38,12 @@ pub fn escaped_for_terminal(bytes: &[u8]) -> (String, Vec<u8>) {
     let mut out = String::with_capacity(bytes.len());
     let mut rest = Vec::new();
     for chunk in bytes.utf8_chunks() {
+        // More bytes follow, so the previous chunk has ended with an invalid character after all.
+        if !rest.is_empty() {
+            out.push(char::REPLACEMENT_CHARACTER);
+            rest.clear();
+        }
+
         let mut characters = chunk.valid().chars().peekable();
         while let Some(character) = characters.next() {
             match character {
@@ -133,6 +139,13 @@ pub fn padded(text: &str, columns: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_character_at_the_end_is_incomplete() {
+        let (text, rest) = escaped_for_terminal(b"a\xc3b\xe2\x82");
+        assert_eq!(text, "a\u{fffd}b");
+        assert_eq!(rest, b"\xe2\x82");
+    }
 
     #[test]
     fn control_characters_are_escaped() {
