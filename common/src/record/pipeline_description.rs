@@ -207,11 +207,6 @@ fn composite_settings(composite: &Composite, add: &mut impl FnMut(&str, String))
         "parameter" if composite.is_dynamic() => add("from", text),
         _ => add(key, text),
     });
-    if let CompositeMode::Map { index_as, .. } | CompositeMode::Loop { index_as, .. } =
-        &composite.mode
-    {
-        add("index_as", index_as.clone().unwrap_or_default());
-    }
 
     if let Some(max) = composite.max_parallel() {
         add("max_parallel", max.to_string());
@@ -315,7 +310,12 @@ fn describe_argument(argument: &StepArgument) -> String {
 fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
     let kind = match mode {
         CompositeMode::Map {
-            items, allowance, ..
+            body: _,
+            items,
+            index_as,
+            max_parallel: _,
+            reducer: _,
+            allowance,
         } => {
             match &items.source {
                 ItemSource::Parameter(name) => add("iterate_on", name.clone()),
@@ -338,7 +338,9 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
             }
             if let Some(allowance) = allowance {
                 add("allow_failures", allowance.to_string());
+                add("failures_as", allowance.failures_as.clone());
             }
+            add("index_as", index_as.clone().unwrap_or_default());
             "map"
         }
         CompositeMode::Parallel { .. } => "parallel",
@@ -355,17 +357,26 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
             add("with", describe_arguments(arguments));
             "generated section"
         }
-        CompositeMode::Conditional { parameter, .. } => {
+        CompositeMode::Conditional {
+            parameter,
+            branches,
+            has_default,
+        } => {
             add("parameter", parameter.clone());
+            if *has_default && let Some(branch) = branches.last() {
+                add("default", branch.name.clone());
+            }
             "conditional"
         }
         CompositeMode::Loop {
             max_iterations,
             break_on,
-            ..
+            index_as,
+            body: _,
         } => {
             add("max_iterations", max_iterations.to_string());
             add("break_on", break_on.clone().unwrap_or_default());
+            add("index_as", index_as.clone().unwrap_or_default());
             "loop"
         }
     };
@@ -411,6 +422,19 @@ mod tests {
             [Some(r#"["a b"]"#), Some(r#"["a","b"]"#)]
         );
         assert!(!change.is_policy());
+    }
+
+    #[test]
+    fn the_name_of_an_index_is_part_of_a_loop() {
+        let mode = CompositeMode::Loop {
+            body: SectionNo(1),
+            max_iterations: 3,
+            break_on: None,
+            index_as: Some("epoch".to_owned()),
+        };
+        let mut keys = Vec::new();
+        describe_mode(&mode, &mut |key, text| keys.push(format!("{key}: {text}")));
+        assert!(keys.contains(&"index_as: epoch".to_owned()), "{keys:?}");
     }
 
     #[test]
