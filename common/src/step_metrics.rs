@@ -3,6 +3,8 @@
 //! Every value is in the attempt's log, in the stream [`LogStream::Metrics`]. The outcome has only
 //! a [`MetricSummary`].
 
+mod continuation;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,6 +13,8 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value as Json, json};
 
+pub use self::continuation::continuation_line;
+use self::continuation::{FirstSteps, continued_attempts};
 use crate::error::Error;
 use crate::large_value;
 use crate::lease::{OutputSource, OutputValue};
@@ -159,7 +163,8 @@ pub fn number_to_json(number: f64) -> Json {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetricSummary {
     pub metrics: BTreeMap<String, LastValue>,
-    /// Whether metrics are missing, because they did not fit into the outcome.
+    /// Whether metrics are missing, because they did not fit into the outcome, or because the
+    /// attempt continues earlier ones.
     pub is_partial: bool,
 }
 
@@ -303,6 +308,8 @@ pub type ReadAttemptLog<'a> =
 pub struct MetricSource<'a> {
     /// None for a result that was taken from another run.
     pub attempt: Option<&'a AttemptRecord>,
+    /// The attempts before it, whose series it continues if it has restored their checkpoint.
+    pub earlier: &'a [AttemptRecord],
     /// None if only the log has the metrics. The run log keeps the outputs of the attempt that
     /// decided the step, and of no other.
     pub summary: Option<MetricSummary>,
@@ -314,8 +321,10 @@ impl<'a> MetricSource<'a> {
         let mut sources: Vec<Self> = node
             .attempts
             .iter()
-            .map(|attempt| MetricSource {
+            .enumerate()
+            .map(|(index, attempt)| MetricSource {
                 attempt: Some(attempt),
+                earlier: &node.attempts[..index],
                 summary: None,
             })
             .collect();
@@ -324,6 +333,7 @@ impl<'a> MetricSource<'a> {
             (NodeStatus::Succeeded, Some(AttemptStatus::Succeeded)) => {}
             (NodeStatus::Succeeded, _) => sources.push(MetricSource {
                 attempt: None,
+                earlier: &[],
                 summary: None,
             }),
             // Some failures discard all outputs, so with an empty summary the log must be read.
@@ -337,6 +347,14 @@ impl<'a> MetricSource<'a> {
         sources
     }
 
+    /// Only what the attempt itself has recorded, for a reader that lists every attempt.
+    pub fn alone(self) -> Self {
+        MetricSource {
+            earlier: &[],
+            ..self
+        }
+    }
+
     /// Visits all values in the order in which they were recorded. Where the log lacks a metric, or
     /// cannot be read, the value in the summary is visited instead.
     pub fn for_each_value(
@@ -348,10 +366,22 @@ impl<'a> MetricSource<'a> {
             return Ok(());
         }
         let mut counts = BTreeMap::<String, u64>::new();
-        let read = match self.attempt {
-            Some(attempt) => visit_logged_values(attempt, read_log, &mut counts, visit),
-            None => Ok(()),
-        };
+        let mut read = Ok(());
+        if let Some(attempt) = self.attempt {
+            for part in continued_attempts(attempt, self.earlier, read_log) {
+                // The log of an attempt can be lost with its worker, which leaves a gap.
+                let _ =
+                    visit_logged_values(part.attempt, &part.redone, read_log, &mut counts, visit);
+            }
+            read = visit_logged_values(
+                attempt,
+                &FirstSteps::default(),
+                read_log,
+                &mut counts,
+                visit,
+            );
+        }
+
         let time = self.attempt.map_or(WallTime(0), |attempt| {
             attempt.started_at.plus(attempt.duration)
         });
@@ -371,12 +401,41 @@ impl<'a> MetricSource<'a> {
     }
 }
 
-/// Visits the values in the log of an attempt, and counts them by name in `counts`.
+/// Visits the values in the log of an attempt, and counts them by name in `counts`. Leaves out the
+/// steps from `redone` on.
 fn visit_logged_values(
     attempt: &AttemptRecord,
+    redone: &FirstSteps,
     read_log: &ReadAttemptLog<'_>,
     counts: &mut BTreeMap<String, u64>,
     visit: &mut dyn FnMut(MetricValue<'_>),
+) -> Result<(), Error> {
+    for_each_line(attempt, read_log, &mut |line| {
+        let Some(record) = MetricRecord::parse(line) else {
+            return;
+        };
+        for (name, json) in &record.values {
+            if redone.covers(name, record.step) {
+                continue;
+            }
+            let count = entry(counts, name);
+            visit(MetricValue {
+                name,
+                json,
+                step: record.step,
+                time: record.time,
+                index: *count,
+            });
+            *count += 1;
+        }
+    })
+}
+
+/// Visits the lines of the metrics in the log of an attempt.
+fn for_each_line(
+    attempt: &AttemptRecord,
+    read_log: &ReadAttemptLog<'_>,
+    visit: &mut dyn FnMut(&str),
 ) -> Result<(), Error> {
     // A line can span several texts, so its start waits here for its end.
     let mut pending = Vec::new();
@@ -390,19 +449,8 @@ fn visit_logged_values(
         };
 
         let complete = pending.len() - text.bytes.len() + end + 1;
-        let lines = String::from_utf8_lossy(&pending[..complete]);
-        for record in lines.lines().filter_map(MetricRecord::parse) {
-            for (name, json) in &record.values {
-                let count = entry(counts, name);
-                visit(MetricValue {
-                    name,
-                    json,
-                    step: record.step,
-                    time: record.time,
-                    index: *count,
-                });
-                *count += 1;
-            }
+        for line in String::from_utf8_lossy(&pending[..complete]).lines() {
+            visit(line);
         }
         pending.drain(..complete);
     })
@@ -516,6 +564,7 @@ mod tests {
 
         MetricSource {
             attempt: Some(&attempt),
+            earlier: &[],
             summary,
         }
         .for_each_value(&read_log, visit)

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{ClusterId, HistoryPosition, LogIndex, RequestId, RunId};
+use dagmar_common::ids::{ClusterId, Digest, HistoryPosition, LogIndex, RequestId, RunId};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
@@ -47,9 +47,17 @@ struct FinishedRun {
     status: RunStatus,
 }
 
+/// A deployed pipeline, with the template of its current version.
+pub struct RestoredPipeline {
+    pub namespace: Namespace,
+    pub name: String,
+    pub template: Digest,
+}
+
 /// A summary of the restored state.
 pub struct RestoreSummary {
     pub live_runs: usize,
+    pub pipelines: Vec<RestoredPipeline>,
     /// The positions that the state had before it was restored.
     pub history_positions: HistoryPositions,
     /// Paused runs, each with the steps that may have run and must not run twice.
@@ -152,6 +160,7 @@ fn create_log(
         .filter(|run| run.status() == RunStatus::Running);
     let restored = RestoreSummary {
         live_runs: live.count(),
+        pipelines: deployed_pipelines(&state),
         history_positions,
         paused,
         last_index,
@@ -294,6 +303,20 @@ impl FinishedRuns {
         }
         Ok(finished)
     }
+}
+
+fn deployed_pipelines(state: &State) -> Vec<RestoredPipeline> {
+    let mut pipelines = Vec::new();
+    for namespace in state.namespaces().names() {
+        for (name, pipeline) in state.within(namespace).deployments().iter() {
+            pipelines.push(RestoredPipeline {
+                namespace: namespace.clone(),
+                name: name.to_string(),
+                template: pipeline.current_version().template,
+            });
+        }
+    }
+    pipelines
 }
 
 fn restore_error(error: &dyn std::fmt::Display) -> Error {

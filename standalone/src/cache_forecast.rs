@@ -164,6 +164,7 @@ pub(crate) fn changed_variables(
         in_place_snapshot: context.in_place_snapshot,
         reuse: Default::default(),
         has_namespaces: false,
+        may_have_checkpoint: false,
     };
     let cache = CacheForecaster::new(backend.project.root(), &backend.project.catalog());
     if secrets == SecretLookups::Allowed {

@@ -26,6 +26,7 @@ use dagmar_coordinator::raft::handle::DriverHandle;
 use dagmar_coordinator::raft::open::OpenLog;
 use dagmar_coordinator::raft::worker_transport::WorkerTransport;
 use dagmar_coordinator::{Coordinator, CoordinatorConfig, InitialLog};
+use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_daemon::clock;
 use dagmar_integrations::destinations::{Destinations, notifier_variable};
@@ -107,6 +108,8 @@ impl ProcessShare {
             is_own
         });
         for start in starts {
+            // An earlier container may have been lost without a record.
+            start.may_have_checkpoint = true;
             let task = Arc::make_mut(&mut start.task);
             task.secrets
                 .other_sources
@@ -323,6 +326,11 @@ fn start_worker(
     stages: Stages,
     waker: DriverHandle,
 ) -> Result<WorkerDriver, Error> {
+    let driver = waker.clone();
+    stages.on_checkpoint(move |fence| {
+        // Proposing fails only if the driver has stopped.
+        let _ = driver.propose(Command::Checkpointed { fence });
+    });
     let wake = move || {
         // Waking fails only if the driver has stopped.
         let _ = waker.wake();

@@ -6,6 +6,7 @@ mod archiving;
 mod backend;
 pub mod bundle;
 mod cache_forecast;
+mod checkpoints;
 mod control_socket;
 pub mod corruption;
 pub mod detached;

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_coordinator::raft::store::LocalLogStore;
 use dagmar_storage::files;
 use dagmar_worker::stages::{keep_spare_inputs, spare_inputs_dir};
 use serde::Deserialize;
 
-use super::{Project, private_files, sent_marker};
+use super::{Project, checkpoints, private_files, sent_marker};
 use crate::project::CATALOG;
 use crate::stamp::Stamp;
 
@@ -73,6 +73,8 @@ impl LiveRun {
         }
 
         Stamp::Local.put_on(&dir)?;
+        // An earlier run of this name may have been deleted by hand.
+        checkpoints::forget(project, [run])?;
         // The claim must survive a power loss as soon as a submission is acknowledged.
         files::sync(&project.live())?;
         lock_run(project, run)
@@ -101,9 +103,6 @@ impl LiveRun {
 
         Stamp::Local.put_on(&dir)?;
         files::replace(&dir.join(GENERATION), generation.to_string().as_bytes())?;
-        if let Some(target) = checkpoint_dir(&dir, run) {
-            move_dir(&target, &dir.join(CHECKPOINTS));
-        }
         files::sync(&project.live())?;
         lock_run(project, run)
     }
@@ -178,10 +177,6 @@ impl LiveRun {
 
     /// Removes the live directory, once the archive is durable.
     pub fn remove(self) -> Result<(), Error> {
-        // Preserve checkpoints for the next generation.
-        if let Some(target) = checkpoint_dir(&self.dir, &self.run) {
-            move_dir(&self.dir.join(CHECKPOINTS), &target);
-        }
         if Stamp::Local.is_on(&self.dir)
             && let Some(state) = self.dir.ancestors().nth(2)
         {
@@ -207,60 +202,6 @@ impl LiveRun {
         if claims.lock().is_ok() && keep_spare_inputs(&self.dir, catalog) {
             let _ = Stamp::Local.put_on(&spare_inputs_dir(catalog));
         }
-    }
-}
-
-/// The checkpoint directory of an ended run.
-fn checkpoint_dir(live: &Path, run: &RunId) -> Option<PathBuf> {
-    Some(
-        live.ancestors()
-            .nth(2)?
-            .join(CHECKPOINTS)
-            .join(run.as_str()),
-    )
-}
-
-/// Deletes the checkpoints of a removed run.
-pub fn remove_checkpoints(project: &Project, run: &RunId) {
-    let _ = fs::remove_dir_all(project.state_dir().join(CHECKPOINTS).join(run.as_str()));
-}
-
-/// The runs that may have checkpoints: the live ones, and ended ones that have left some.
-pub fn runs_with_checkpoints(project: &Project) -> Vec<RunId> {
-    let directories = [project.live(), project.state_dir().join(CHECKPOINTS)];
-    let entries = directories
-        .into_iter()
-        .filter_map(|directory| fs::read_dir(directory).ok())
-        .flatten();
-    entries
-        .flatten()
-        .filter_map(|entry| check_run_id(entry.file_name().to_str()?).ok())
-        .collect()
-}
-
-/// The checkpoints of a run, as pairs of key and file listing.
-pub fn checkpoint_listings(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
-    let ended = project.state_dir().join(CHECKPOINTS).join(run.as_str());
-    let live = project.live_dir(run).join(CHECKPOINTS);
-    let files = [ended, live]
-        .into_iter()
-        .filter_map(|directory| fs::read_dir(directory).ok());
-    let read = |file: fs::DirEntry| {
-        let list = Digest::from_hex(&fs::read_to_string(file.path()).ok()?);
-        Digest::from_hex(file.file_name().to_str()?).zip(list)
-    };
-    files.flatten().flatten().filter_map(read).collect()
-}
-
-/// Moves a directory unless it is empty. If that fails, steps start from scratch.
-fn move_dir(from: &Path, to: &Path) {
-    if !fs::read_dir(from).is_ok_and(|mut entries| entries.next().is_some()) {
-        return;
-    }
-    let _ = fs::remove_dir_all(to);
-    let created = to.parent().map_or(Ok(()), fs::create_dir_all);
-    if let Err(error) = created.and_then(|()| fs::rename(from, to)) {
-        tracing::warn!("cannot keep the checkpoints in {}: {error}", from.display());
     }
 }
 
@@ -299,8 +240,6 @@ const JOBS: &str = "jobs";
 const TERMINAL: &str = "terminal";
 /// File with the generation of a retried run in a live directory.
 const GENERATION: &str = "generation";
-/// The checkpoint directory: in a live directory, and in the state directory for ended runs.
-const CHECKPOINTS: &str = "kept";
 /// Prefix of a live directory that is being removed.
 const ENDED_PREFIX: &str = ".ended-";
 /// The log segments in a live directory and in an archive.

@@ -8,21 +8,20 @@ use dagmar_common::context::{Checkpoint, RunTransfer};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::retry::RetrySelection;
-use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, Submission};
+use dagmar_common::record::{RunRecord, RunStatus, Submission};
 use dagmar_coordinator_core::retry::{RetryPlan, RetryPlanner};
 use dagmar_proto::v1;
 use dagmar_runs::RunBackend as _;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::code_snapshots;
 use dagmar_runs::retry::{end_paused, plan};
-use dagmar_runs::steps::for_each_step;
 use dagmar_storage::BlobStore;
+use dagmar_storage::checkpoint::run_hash;
 use dagmar_storage::references::BlobUses;
 use dagmar_storage::upload;
 use dagmar_submission::{Origin, code_snapshot, pipeline_files};
-use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
 
-use crate::{Project, StandaloneBackend, live_directory, sent_marker};
+use crate::{Project, StandaloneBackend, checkpoints, sent_marker};
 
 /// A transfer of runs from a directory to a cluster.
 pub struct Transfer<'a> {
@@ -114,13 +113,13 @@ impl Transfer<'_> {
         let mut submission =
             Submission::from_record(record.clone(), archive.graph()?, new_request_id()?);
         let Submission { graph, context, .. } = &mut submission;
-        let snapshot = code_snapshot::record(self.cluster, project.dir(), graph, context, notices)?;
+        code_snapshot::record(self.cluster, project.dir(), graph, context, notices)?;
 
         // The attempts so far keep their snapshots and commits.
         code_snapshots::inherit(context, record);
 
         let store = BlobStore::open(&project.catalog())?;
-        let checkpoints = checkpoints(project, &store, archive, snapshot)?;
+        let checkpoints = current_checkpoints(project, &store, &record.run_id)?;
         let uses = BlobUses::collect(&store, |references| {
             references.values(&record.initial_parameters)?;
             for replaced in &context.replaced_snapshots {
@@ -130,7 +129,7 @@ impl Transfer<'_> {
             }
             plan::follow_results(references, plan.stored_results())?;
             plan::follow_results(references, plan.traces())?;
-            for (_, listing) in &checkpoints {
+            for listing in checkpoints.values() {
                 references.tree(*listing)?;
             }
             Ok(())
@@ -187,42 +186,18 @@ impl Transfer<'_> {
     }
 }
 
-/// The checkpoint listings of a run, each with the key by which a worker looks it up when the run
-/// continues in `snapshot`.
-fn checkpoints(
+/// The root of the current checkpoint of each step of a run, by the hash of the step.
+fn current_checkpoints(
     project: &Project,
     store: &BlobStore,
-    archive: &Archive,
-    snapshot: Digest,
-) -> Result<Vec<(Digest, Digest)>, Error> {
-    let run_log = archive.run_log()?;
-    let graph = run_log.decode_graph()?;
-    let run = &run_log.record.run_id;
-    if run_log.record.context.code_snapshot.is_some() {
-        let listings = live_directory::checkpoint_listings(project, run).into_iter();
-        return Ok(listings
-            .filter(|(_, listing)| store.contains(*listing))
-            .collect());
-    }
-
-    // In place, all items of a map share their directories.
-    let mut listings = BTreeMap::new();
-    let mut checkpoints = Vec::new();
-    for_each_step(run_log.entries, |step| {
-        if step.status != NodeStatus::Succeeded
-            && !step.attempts.is_empty()
-            && let Some(task) = graph
-                .task_at(&step.path)
-                .filter(|task| !task.keep.is_empty())
-        {
-            let listing = listings
-                .entry(task)
-                .or_insert_with(|| store_local_checkpoint(store, task, project.root()));
-            if let Some(root) = listing.clone()? {
-                checkpoints.push((sent_checkpoint_key(run, &step.path, snapshot), root));
-            }
+    run: &RunId,
+) -> Result<BTreeMap<Digest, Digest>, Error> {
+    let run = run_hash(run);
+    let mut roots = BTreeMap::new();
+    for marker in checkpoints::list(project)? {
+        if marker.slot.run == run && store.contains(marker.root) {
+            roots.insert(marker.slot.step, marker.root);
         }
-        Ok(())
-    })?;
-    Ok(checkpoints)
+    }
+    Ok(roots)
 }

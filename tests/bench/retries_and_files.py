@@ -213,10 +213,10 @@ def worker_and_supervisor():
 def checkpoints():
     """Ten minutes of work in one step, whose worker is killed every three minutes."""
     work = (
-        "mkdir -p ckpt; i=$(cat ckpt/i 2>/dev/null || echo 0); while [ $i -lt 600 ]; do "
-        "sleep 1; i=$((i + 1)); echo $i > ckpt/new; mv ckpt/new ckpt/i; done"
+        "cd $DAGMAR_CHECKPOINT; i=$(cat i 2>/dev/null || echo 0); while [ $i -lt 600 ]; do "
+        "sleep 1; i=$((i + 1)); echo $i > new; mv new i; done"
     )
-    text = f"steps: {{work: {{keep: [ckpt/], command: '{work}'}}}}\n"
+    text = f"steps: {{work: {{command: '{work}'}}}}\n"
     dev("--detach")
     try:
         with open("cluster/cluster.json") as file:

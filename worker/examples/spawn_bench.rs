@@ -280,6 +280,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
         in_place_snapshot: None,
         reuse: Default::default(),
         has_namespaces: false,
+        may_have_checkpoint: false,
     }
 }
 

@@ -49,5 +49,6 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
         in_place_snapshot: None,
         reuse: Default::default(),
         has_namespaces: false,
+        may_have_checkpoint: false,
     }
 }

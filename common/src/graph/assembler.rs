@@ -46,6 +46,9 @@ impl GraphAssembler {
         if self.reader.has_too_many_patterns {
             return Err(DecodeError::TooManyPatterns);
         }
+        if self.reader.has_keep {
+            return Err(DecodeError::RemovedKeep);
+        }
         self.reader.required_level.check(level)
     }
 

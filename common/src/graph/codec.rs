@@ -43,6 +43,11 @@ pub enum DecodeError {
     LevelTooLow { key: &'static str },
     #[error("a step has more than {WILDCARD_PATTERNS_MAX} patterns with wildcards in one list")]
     TooManyPatterns,
+    #[error(
+        "a step has `keep`, which was removed; write its checkpoints to `$DAGMAR_CHECKPOINT`, and \
+         run or deploy the changed pipeline"
+    )]
+    RemovedKeep,
     #[error("the graph takes at least {footprint} bytes of memory, which is too much")]
     TooLarge { footprint: u64 },
     #[error("invalid graph: {0}")]

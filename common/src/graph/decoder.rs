@@ -34,6 +34,8 @@ pub(super) struct StreamingDecoder {
     pub required_level: RequiredLevel,
     /// Whether a task has more patterns than a worker compiles. Recorded graphs of 0.1.0 may.
     pub has_too_many_patterns: bool,
+    /// Whether a task has the removed key `keep`.
+    pub has_keep: bool,
     pub meter: Meter,
 }
 
@@ -50,12 +52,7 @@ struct OpenSection {
 }
 
 fn can_compile_patterns(task: &Task) -> bool {
-    let lists = [
-        &task.catalog.get,
-        &task.catalog.put,
-        &task.varies,
-        &task.keep,
-    ];
+    let lists = [&task.catalog.get, &task.catalog.put, &task.varies];
     lists
         .into_iter()
         .all(|patterns| artifact::can_compile_all(patterns))
@@ -170,6 +167,7 @@ impl StreamingDecoder {
                 let task = codec::task_from_wire(decode_canonical(body)?)?;
                 self.required_level = self.required_level.max(RequiredLevel::of_task(&task));
                 self.has_too_many_patterns |= !can_compile_patterns(&task);
+                self.has_keep |= !task.keep.is_empty();
                 self.graph.tasks.push(task);
             }
             graph_field::WAITS => {

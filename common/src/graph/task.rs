@@ -53,7 +53,7 @@ pub struct Task {
     pub trace: bool,
     /// Names of values and patterns of files that differ from run to run, such as times.
     pub varies: Vec<String>,
-    /// Patterns of checkpoint files, which the next attempt starts with.
+    /// A removed key. Graphs of 0.1.0 that have it can be read, but not run.
     pub keep: Vec<String>,
     /// Only in a reproduction.
     pub replay: Option<super::Replay>,

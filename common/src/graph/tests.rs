@@ -480,6 +480,21 @@ fn descriptions_are_appended_to_the_bytes_and_verified() {
 }
 
 #[test]
+fn a_graph_with_keep_can_be_read_but_not_run() {
+    let mut graph = map_graph();
+    graph.tasks[0].keep = vec!["ckpt/".to_owned()];
+    let bytes = encode(&graph);
+    assert_eq!(decode(&bytes), Ok(graph));
+
+    let mut assembler = GraphAssembler::default();
+    assembler.push(&bytes).unwrap();
+    assert_eq!(
+        assembler.check_runnable(u32::MAX),
+        Err(DecodeError::RemovedKeep)
+    );
+}
+
+#[test]
 fn a_graph_with_too_many_patterns_can_be_read_but_not_run() {
     let mut graph = map_graph();
     let numbers = 0..=crate::limits::WILDCARD_PATTERNS_MAX;

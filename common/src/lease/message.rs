@@ -300,6 +300,8 @@ pub struct StartTrial {
     pub reuse: Reuse,
     /// Whether the cluster has a namespace besides `default`.
     pub has_namespaces: bool,
+    /// False if no earlier attempt has saved a checkpoint, so that the worker need not ask for one.
+    pub may_have_checkpoint: bool,
 }
 
 impl StartTrial {

@@ -6,6 +6,7 @@
 mod blob_source;
 mod blob_store;
 pub mod bucket;
+pub mod checkpoint;
 pub mod code_snapshot;
 pub mod credential_files;
 pub mod disk_space;
@@ -17,6 +18,7 @@ pub mod hash_memo;
 mod item_catalog;
 mod load_budget;
 pub mod log_segments;
+pub mod markers;
 pub mod metered;
 pub mod prerelease;
 pub mod references;

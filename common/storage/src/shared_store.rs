@@ -764,6 +764,19 @@ impl SharedStore {
         self.delete(&self.file_key(name)).await
     }
 
+    /// Like [`remove_file`](Self::remove_file), but leaves no empty directory in a mounted store.
+    pub async fn remove_marker(&self, name: &str) -> Result<(), Error> {
+        let key = self.file_key(name);
+        self.delete(&key).await?;
+        if let Some(root) = &self.directory
+            && let Some(directory) = root.join(key.as_ref()).parent()
+        {
+            // This fails while the directory has other markers.
+            let _ = fs::remove_dir(directory);
+        }
+        Ok(())
+    }
+
     /// A missing object is ignored.
     async fn delete(&self, key: &Key) -> Result<(), Error> {
         match self.store.delete(key).await {

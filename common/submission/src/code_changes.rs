@@ -17,15 +17,13 @@ use crate::git::Head;
 /// File times lag behind the clock by up to one tick of the kernel. In microseconds.
 const CLOCK_TICK: i64 = 20_000;
 
-/// The files that the steps of a pipeline `put` or `keep`. They are results, not code.
+/// The files that the steps of a pipeline `put`. They are results, not code.
 pub struct DeclaredOutputs(Vec<PathPattern>);
 
 impl DeclaredOutputs {
     pub fn of(graph: &Graph, context: &RunContext) -> Self {
         let tasks = graph.tasks.iter();
-        let mut texts: Vec<&String> = tasks
-            .flat_map(|task| task.catalog.put.iter().chain(&task.keep))
-            .collect();
+        let mut texts: Vec<&String> = tasks.flat_map(|task| &task.catalog.put).collect();
         texts.sort_unstable();
         texts.dedup();
 

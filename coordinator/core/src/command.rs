@@ -169,6 +169,10 @@ pub enum Command {
         by: Box<Authorization>,
         command: Box<Command>,
     },
+    /// The step with this lease saves checkpoints. They are in the store, so this is needed only once.
+    Checkpointed {
+        fence: Fence,
+    },
 }
 
 /// The result of a node's decision request.
@@ -356,6 +360,7 @@ impl Command {
                 | Command::WorkerSuspended { .. }
                 | Command::AlertDone { .. }
                 | Command::AuditStored { .. }
+                | Command::Checkpointed { .. }
                 | Command::Drain { .. }
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,

@@ -54,7 +54,7 @@ pub(crate) fn collect(
     let old = backend.blobs_older_than(clock::system(cutoff))?;
     let mut garbage = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
 
-    // Keep all checkpoints: this coordinator may not know which of a step's checkpoints is current.
+    // The files of failed attempts stay, too.
     if !garbage.is_empty() {
         let mut mark = |used: BlobUse| {
             for blob in used.candidates() {
@@ -62,8 +62,8 @@ pub(crate) fn collect(
             }
         };
         let mut references = References::new(backend, &mut mark);
-        for checkpoint in backend.all_checkpoints()? {
-            references.tree(checkpoint)?;
+        for tree in backend.unlogged_trees()? {
+            references.tree(tree.root)?;
         }
     }
 

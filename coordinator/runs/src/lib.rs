@@ -49,6 +49,6 @@ pub use backend::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch};
 pub use history::RunHistory;
 pub use history::directory::{ArchiveDirectory, deletion_hint};
 pub use reproduce::{check_not_reproduction, remove_destinations};
-pub use retention::{Retention, RunFootprint};
+pub use retention::{Retention, RunFootprint, UnloggedTree};
 pub use service::Runs;
 pub use working_tree::{SecretLookups, WorkingTree};

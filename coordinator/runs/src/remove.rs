@@ -14,6 +14,7 @@ use dagmar_proto::v1;
 use crate::archive::Archive;
 use crate::gc::{BATCH_BLOBS, oldest_live_submission, unreferenced};
 use crate::history::index::SortKey;
+use crate::retention::UnloggedRoots;
 use crate::{RunBackend, RunFootprint, RunHistory};
 
 /// Scans of all runs for one removal. Each concurrent submission invalidates the current scan.
@@ -51,9 +52,10 @@ pub(crate) fn remove(
     }
 
     let history = backend.history()?;
+    let unlogged = UnloggedRoots::load(backend)?;
     let mut footprint = RunFootprint::default();
     for run in &runs {
-        match add_footprint(backend, &*history, run, &mut footprint) {
+        match add_footprint(backend, &*history, &unlogged, run, &mut footprint) {
             // Otherwise a damaged run could never be removed.
             Err(error) if matches!(error.code, Code::Damaged | Code::Newer | Code::Storage) => {
                 response
@@ -88,10 +90,11 @@ pub(crate) fn remove(
 fn add_footprint(
     backend: &impl RunBackend,
     history: &dyn RunHistory,
+    unlogged: &UnloggedRoots,
     run: &RunId,
     footprint: &mut RunFootprint,
 ) -> Result<(), Error> {
-    footprint.add_trees(backend.checkpoints_of(run)?, backend)?;
+    footprint.add_trees(unlogged.of(run), backend)?;
     for archive in Archive::all_generations(history, run)? {
         footprint.add(archive.run_log()?, archive.entries(), backend)?;
     }
@@ -229,6 +232,7 @@ fn count_fitting(
     limit: u64,
 ) -> Result<usize, Error> {
     let history = backend.history()?;
+    let unlogged = UnloggedRoots::load(backend)?;
     let mut counted = HashSet::new();
     let mut bytes = 0;
     for (index, run) in runs.iter().map(|run| &run.key.run_id).enumerate() {
@@ -236,7 +240,7 @@ fn count_fitting(
             continue;
         }
         let mut footprint = RunFootprint::default();
-        add_footprint(backend, &*history, run, &mut footprint)?;
+        add_footprint(backend, &*history, &unlogged, run, &mut footprint)?;
         let new: Vec<_> = footprint
             .blobs
             .into_iter()

@@ -1,6 +1,6 @@
 //! What removal and garbage collection need from a backend.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::SystemTime;
 
 use dagmar_api::{RunLog, RunLogEntries};
@@ -8,6 +8,7 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::time::WallTime;
 use dagmar_storage::BlobSource;
+use dagmar_storage::checkpoint::{CheckpointMarker, run_hash};
 use dagmar_storage::references::{BlobUses, References};
 
 use crate::blobs;
@@ -30,11 +31,8 @@ pub trait Retention {
     /// Returns false if the run has ended but will never be archived.
     fn await_archive(&self, run: &RunId) -> Result<bool, Error>;
 
-    /// The listings of all checkpoints that a run has ever had.
-    fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error>;
-
-    /// The listings of all checkpoints of all runs.
-    fn all_checkpoints(&self) -> Result<Vec<Digest>, Error>;
+    /// The checkpoints of all runs, and the files of their failed attempts.
+    fn unlogged_trees(&self) -> Result<Vec<UnloggedTree>, Error>;
 
     /// Follows what must be kept although no run log references them: the inputs of schedules,
     /// and the current checkpoints of all runs except the `removed` ones.
@@ -77,6 +75,42 @@ pub trait Retention {
 
     /// Deletes other copies of blobs that garbage collection has deleted.
     fn finish_collection(&self, deleted: &[Digest]) -> Result<(), Error>;
+}
+
+/// A tree that belongs to a run, although no run log references it.
+pub struct UnloggedTree {
+    /// See [`run_hash`].
+    pub run: Digest,
+    pub root: Digest,
+    /// The name of the marker that records this.
+    pub marker: String,
+}
+
+impl From<&CheckpointMarker> for UnloggedTree {
+    fn from(marker: &CheckpointMarker) -> Self {
+        UnloggedTree {
+            run: marker.slot.run,
+            root: marker.root,
+            marker: marker.name(),
+        }
+    }
+}
+
+/// The roots of the unlogged trees of all runs, which are listed only once.
+pub(crate) struct UnloggedRoots(HashMap<Digest, Vec<Digest>>);
+
+impl UnloggedRoots {
+    pub fn load(backend: &impl Retention) -> Result<UnloggedRoots, Error> {
+        let mut by_run = HashMap::<Digest, Vec<Digest>>::new();
+        for tree in backend.unlogged_trees()? {
+            by_run.entry(tree.run).or_default().push(tree.root);
+        }
+        Ok(UnloggedRoots(by_run))
+    }
+
+    pub fn of(&self, run: &RunId) -> Vec<Digest> {
+        self.0.get(&run_hash(run)).cloned().unwrap_or_default()
+    }
 }
 
 /// Everything that a set of runs has stored besides their archives, in all generations.

@@ -15,9 +15,9 @@ use dagmar_coordinator_core::command::Command;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::remove::not_ended_error;
-use dagmar_runs::{Retention, RunBackend, RunFootprint, gc};
+use dagmar_runs::{Retention, RunBackend, RunFootprint, UnloggedTree, gc};
 use dagmar_storage::references::References;
-use dagmar_storage::{BLOB_RETENTION, BlobSource};
+use dagmar_storage::{BLOB_RETENTION, BlobSource, checkpoint};
 
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
 use crate::pipelines::template;
@@ -84,12 +84,8 @@ impl Retention for ClusterBackend {
         Err(Error::new(Code::NotFound, format!("run {run} not found")).with_help("dagmar ls --all"))
     }
 
-    fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
-        self.blobs.checkpoints_of(run)
-    }
-
-    fn all_checkpoints(&self) -> Result<Vec<Digest>, Error> {
-        self.blobs.all_checkpoints()
+    fn unlogged_trees(&self) -> Result<Vec<UnloggedTree>, Error> {
+        self.blobs.unlogged_trees()
     }
 
     fn follow_roots(
@@ -97,9 +93,7 @@ impl Retention for ClusterBackend {
         removed: &BTreeSet<RunId>,
         references: &mut References<'_>,
     ) -> Result<(), Error> {
-        for listing in self.blobs.current_checkpoints(|run| !removed.contains(run)) {
-            references.tree(listing)?;
-        }
+        checkpoint::follow(&self.blobs.checkpoints()?, removed, references)?;
         template::follow_all(&self.live.scoped(), &self.blobs, references)
     }
 
@@ -135,7 +129,6 @@ impl Retention for ClusterBackend {
                 self.discard_quarantined(run, footprint)?;
             }
         }
-        self.add_current_checkpoints(runs, footprint)?;
         self.withdraw_alerts(runs)?;
         if let Some(backups) = &self.backups {
             backups.replace_all()?;
@@ -157,7 +150,7 @@ impl Retention for ClusterBackend {
             since: clock::minus_max_skew(earliest),
         };
 
-        self.blobs.remove_shared_checkpoints(runs)?;
+        self.blobs.forget_unlogged_trees(runs)?;
 
         // From here on, the leader and the other coordinators finish the removal if this one dies.
         self.history.remove(runs, tombstone.encode().as_bytes())?;
@@ -207,9 +200,6 @@ impl ClusterBackend {
                 self.blobs.prune_cache()?;
                 self.live.handle.compact_log()?;
             }
-            self.blobs.remove_local_checkpoints(
-                &removals.iter().map(|removal| removal.run.clone()).collect(),
-            )?;
             index.set_applied(removals)?;
             index.erase_deleted_rows()?;
         }
@@ -239,7 +229,7 @@ impl ClusterBackend {
                 break;
             }
 
-            self.blobs.remove_shared_checkpoints(&runs)?;
+            self.blobs.forget_unlogged_trees(&runs)?;
             self.history.remove(&runs, &[])?;
             count += runs.len();
         }
@@ -313,17 +303,6 @@ impl ClusterBackend {
             number: alert.number,
         });
         self.live.propose_batch(&Vec::from_iter(commands))
-    }
-
-    fn add_current_checkpoints(
-        &self,
-        runs: &BTreeSet<RunId>,
-        footprint: &mut RunFootprint,
-    ) -> Result<(), Error> {
-        footprint.add_trees(
-            self.blobs.current_checkpoints(|run| runs.contains(run)),
-            self,
-        )
     }
 
     /// The status of a run that is in the state. Unlike a query, this also works in quarantine.

@@ -5,7 +5,6 @@
 
 mod cache_entries;
 mod checkpoint_files;
-pub(crate) mod checkpoints;
 mod deletion_lock;
 pub(crate) mod partial_blobs;
 
@@ -20,6 +19,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_integrations::sinks::BlobLocator;
+use dagmar_storage::checkpoint::CheckpointStore;
 use dagmar_storage::upload::{self, WriteBlobs};
 use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, SharedStore, files};
 use tokio::runtime::Handle;
@@ -127,7 +127,6 @@ impl ClusterBlobs {
     /// The blobs unused for [`BLOB_RETENTION`]. Call it outside the async runtime.
     pub fn expired(&self, now: WallTime) -> Result<Vec<Digest>, Error> {
         let cutoff = clock::system(now) - BLOB_RETENTION;
-        checkpoints::expire(&self.store, cutoff)?;
         partial_blobs::remove_expired(&self.store)?;
         self.older_than(cutoff)
     }
@@ -156,10 +155,7 @@ impl ClusterBlobs {
     pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
         self.recently_removed()
             .push((Instant::now(), blobs.to_vec()));
-        if let Some(shared) = &self.shared {
-            self.runtime.block_on(shared.store.remove(blobs))?;
-        }
-        self.store.remove(blobs)
+        self.free_blobs(blobs)
     }
 
     /// Filters out the blobs that were stored or queried since `time`: a run about to be submitted

@@ -6,6 +6,7 @@ mod cluster_member;
 mod data_dir;
 mod file_ownership;
 mod host_memory;
+mod outdated_pipelines;
 mod recovery;
 
 use std::net::SocketAddr;

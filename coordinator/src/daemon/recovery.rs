@@ -14,6 +14,7 @@ use dagmar_daemon::clock;
 use dagmar_storage::{SharedStore, files};
 use tokio::runtime::Runtime;
 
+use super::outdated_pipelines::Versions;
 use crate::auth::authority::CertificateAuthority;
 use crate::background::spawn_error;
 use crate::history::store::SegmentStore;
@@ -97,10 +98,12 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
 
         // The contents are in the log now.
         let _ = std::fs::remove_file(&file);
+        Versions::Store(&store, &runtime).warn_about_outdated(&restored.pipelines);
         (restored, Some(created_at))
     } else {
         let restored = restore::from_backup(Path::new(source), &log, &FinishedRuns::default())?;
         defer_reconciliation(data_dir, &restored)?;
+        Versions::DataDir(data_dir).warn_about_outdated(&restored.pipelines);
         (restored, None)
     };
     let since = created_at.map_or("after the backup was taken".to_owned(), format_after);
@@ -184,6 +187,7 @@ pub fn reconcile_with_store(
             live_runs = restored.live_runs,
             "reconciled the backup with the archived runs in the store"
         );
+        Versions::Store(store, runtime).warn_about_outdated(&restored.pipelines);
         // The contents are in the log now.
         let _ = std::fs::remove_dir_all(old_log);
     }

@@ -1,9 +1,11 @@
 //! `dagmar.v1.BlobService`: code snapshots and artifacts, by the hash of their content.
 
+mod checkpoints;
 mod leases;
 
 use std::fs::File;
 use std::io::Read as _;
+use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
@@ -20,7 +22,7 @@ use super::handlers::{blocking, malformed_status};
 use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
 use crate::auth::caller::Caller;
 use crate::blobs::partial_blobs::{self, PartialBlob};
-use crate::blobs::{ClusterBlobs, NamedStore, checkpoints};
+use crate::blobs::{ClusterBlobs, NamedStore};
 use crate::free_space;
 use crate::raft::handle::NamespaceHandle;
 use crate::refusals::malformed_error;
@@ -169,39 +171,28 @@ impl BlobService for BlobGrpc {
         request: Request<v1::PutCheckpointRequest>,
     ) -> Result<Response<v1::PutCheckpointResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        let v1::PutCheckpointRequest {
-            key,
-            fence,
-            digest,
-            run_id,
-        } = request.into_inner();
-        let run = self
-            .leased_run(caller, Fence(fence))
+        self.commit_checkpoint(caller, request.into_inner()).await?;
+        Ok(Response::new(v1::PutCheckpointResponse {}))
+    }
+
+    async fn register_files(
+        &self,
+        request: Request<v1::RegisterFilesRequest>,
+    ) -> Result<Response<v1::RegisterFilesResponse>, Status> {
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
+        let roots = digests(&request.digests).map_err(malformed_status)?;
+        let step = self
+            .leased_step(caller, Fence(request.fence))
             .await
             .map_err(|error| to_status(&error))?;
-        if run.as_str() != run_id {
-            let error = Error::new(Code::Usage, format!("lease {fence} belongs to another run"));
-            return Err(to_status(&error));
-        }
 
-        let key = parse_digest(&key)?;
-        let listing = if digest.is_empty() {
-            None
-        } else {
-            Some(parse_digest(&digest)?)
-        };
-        if let Some(listing) = listing {
-            self.blobs
-                .share_checkpoint(&run_id, listing)
-                .await
-                .map_err(|error| to_status(&error))?;
-        }
-
-        blocking(self.blobs.local_store(), move |store| {
-            checkpoints::save(store, key, &run_id, fence, listing)
+        let blobs = Arc::new(self.blobs.clone());
+        blocking(&blobs, move |blobs| {
+            blobs.register_failed_files(&step.run, &roots)
         })
         .await?;
-        Ok(Response::new(v1::PutCheckpointResponse {}))
+        Ok(Response::new(v1::RegisterFilesResponse {}))
     }
 
     async fn put_cache_entries(
@@ -216,7 +207,7 @@ impl BlobService for BlobGrpc {
             parsed.push((parse_digest(&key)?, entry.map_err(malformed_status)?));
         }
 
-        self.leased_run(caller, Fence(fence))
+        self.leased_step(caller, Fence(fence))
             .await
             .map_err(|error| to_status(&error))?;
         self.blobs
@@ -255,13 +246,8 @@ impl BlobService for BlobGrpc {
         &self,
         request: Request<v1::GetCheckpointRequest>,
     ) -> Result<Response<v1::GetCheckpointResponse>, Status> {
-        let key = parse_digest(&request.into_inner().key)?;
-        let checkpoint = blocking(self.blobs.local_store(), move |store| {
-            checkpoints::find(store, key)
-        })
-        .await?;
-        let digest = checkpoint.map_or_else(Vec::new, |(_, listing)| listing.0.to_vec());
-        Ok(Response::new(v1::GetCheckpointResponse { digest }))
+        let response = self.find_checkpoint(request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 }
 

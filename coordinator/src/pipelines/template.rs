@@ -53,6 +53,11 @@ impl Template {
     }
 }
 
+/// The blob with the graph of a stored template.
+pub fn graph_of(template: &[u8]) -> Result<Digest, Error> {
+    Ok(Template::decode(template)?.graph)
+}
+
 /// Returns when the template is durable.
 pub(super) fn store(blobs: &ClusterBlobs, submission: &Submission) -> Result<Digest, Error> {
     let Submission {

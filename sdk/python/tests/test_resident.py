@@ -539,15 +539,17 @@ def test_an_item_finds_only_its_own_artifacts_and_checkpoint(in_copies: Runs) ->
 
         def f(x):
             found = sorted(str(path) for path in Path().glob("*/*.txt"))
+            checkpoint = Path(os.environ["DAGMAR_CHECKPOINT"])
+            found += os.listdir(checkpoint)
             note(f"{x} {pid()} {Path('out/old.txt').read_text()} {' '.join(found)}")
-            for path in (f"out/{x}.txt", "out/old.txt", f"ckpt/{x}.txt"):
+            for path in (f"out/{x}.txt", "out/old.txt", checkpoint / f"saved-{x}"):
                 Path(path).parent.mkdir(exist_ok=True)
                 Path(path).write_text(x)
             assert x == "b" or not is_first_attempt()
     """
     in_copies.project.write("out/old.txt", "submitted")
     catalog = {"get": ["in/${x}.txt"], "put": ["out/*.txt"]}
-    keys: Step = {"catalog": catalog, "keep": ["ckpt/"], "retry": 2, "resources": {"cpus": 2}}
+    keys: Step = {"catalog": catalog, "retry": 2, "resources": {"cpus": 2}}
     steps = {
         "make": {"command": "mkdir in; touch in/a.txt in/b.txt", "catalog": {"put": ["in/"]}},
         "each": each(call("f", args={"x": "$x"}, **keys), needs=["make"], max_parallel=1),
@@ -557,7 +559,7 @@ def test_an_item_finds_only_its_own_artifacts_and_checkpoint(in_copies: Runs) ->
     pid = in_copies.notes()[0].split()[1]
     assert in_copies.notes() == [
         f"a {pid} submitted in/a.txt out/old.txt",
-        f"a {pid} submitted ckpt/a.txt in/a.txt out/old.txt",
+        f"a {pid} submitted in/a.txt out/old.txt saved-a",
         f"b {pid} submitted in/b.txt out/old.txt",
     ]
     assert in_copies.output("list").split() == ["a.txt", "b.txt", "old.txt"]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::env;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use serde::Serialize;
@@ -16,6 +17,11 @@ use crate::{Error, Step};
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 type Function = Box<dyn Fn(Json) -> Result<Json, Failure>>;
+
+/// The directory that is saved for the next attempt of this step. None outside of a step.
+pub fn checkpoint_dir() -> Option<PathBuf> {
+    env::var_os("DAGMAR_CHECKPOINT").map(PathBuf::from)
+}
 
 /// The first argument of a process that calls a function for a step.
 const CALL_ARGUMENT: &str = "dagmar-call";

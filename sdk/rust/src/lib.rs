@@ -13,6 +13,6 @@ pub use cluster::Cluster;
 pub use dagmar_common::error::Error as ServiceError;
 pub use dagmar_compiler::{Diagnostic, Diagnostics, Severity};
 pub use error::Error;
-pub use functions::{Failure, Functions};
+pub use functions::{Failure, Functions, checkpoint_dir};
 pub use pipeline::{Pipeline, Step, Steps};
 pub use run::Run;

@@ -13,14 +13,14 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_runs::remove::not_ended_error;
-use dagmar_runs::{Retention, RunFootprint, blobs};
+use dagmar_runs::{Retention, RunFootprint, UnloggedTree, blobs};
 use dagmar_storage::references::References;
-use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, ResultCache};
+use dagmar_storage::{BLOB_RETENTION, BlobSource, BlobStore, ResultCache, checkpoint};
 use dagmar_worker::stages::spare_inputs_dir;
 
 use super::{StandaloneBackend, not_found};
 use crate::live_directory::{self, RunPresence};
-use crate::{archiving, recorded_code};
+use crate::{archiving, checkpoints, recorded_code};
 
 /// File times lag behind the clock by up to one tick of the kernel.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
@@ -122,19 +122,9 @@ impl Retention for StandaloneBackend {
         }
     }
 
-    fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
-        Ok(live_directory::checkpoint_listings(&self.project, run)
-            .into_iter()
-            .map(|(_, listing)| listing)
-            .collect())
-    }
-
-    fn all_checkpoints(&self) -> Result<Vec<Digest>, Error> {
-        let mut listings = Vec::new();
-        for run in live_directory::runs_with_checkpoints(&self.project) {
-            listings.extend(self.checkpoints_of(&run)?);
-        }
-        Ok(listings)
+    fn unlogged_trees(&self) -> Result<Vec<UnloggedTree>, Error> {
+        let markers = checkpoints::list(&self.project)?;
+        Ok(markers.iter().map(UnloggedTree::from).collect())
     }
 
     fn follow_roots(
@@ -142,12 +132,7 @@ impl Retention for StandaloneBackend {
         removed: &BTreeSet<RunId>,
         references: &mut References<'_>,
     ) -> Result<(), Error> {
-        let runs = live_directory::runs_with_checkpoints(&self.project);
-        for run in runs.iter().filter(|run| !removed.contains(run)) {
-            for listing in self.checkpoints_of(run)? {
-                references.tree(listing)?;
-            }
-        }
+        checkpoint::follow(&checkpoints::list(&self.project)?, removed, references)?;
 
         // The log of a resumed run does not name its later snapshots.
         for (run, _) in live_directory::list(&self.project)? {
@@ -231,9 +216,7 @@ impl Retention for StandaloneBackend {
         _footprint: RunFootprint,
         _deleted: &[Digest],
     ) -> Result<(), Error> {
-        for run in runs.iter() {
-            live_directory::remove_checkpoints(&self.project, run);
-        }
+        checkpoints::forget(&self.project, runs)?;
         self.remove_derived_files()?;
         // The archives go last: after a crash they still say what else has to be deleted.
         self.project.history().remove(runs)

@@ -1,13 +1,16 @@
 //! The store that all processes of an exported run share, with a local cache.
 
 use std::fs::File;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::TrialName;
 use dagmar_coordinator::history::store::SegmentStore;
 use dagmar_runs::blobs;
+use dagmar_storage::checkpoint::{CheckpointSlot, CheckpointStore, CheckpointVersion};
 use dagmar_storage::references::References;
 use dagmar_storage::{BlobSource, BlobStore, SharedStore};
 use dagmar_worker::stages::RemoteStore;
@@ -93,6 +96,10 @@ impl BlobSource for ExportStore {
         self.cache.read(blob)
     }
 
+    fn read_part(&self, blob: Digest, range: Range<u64>) -> Result<Vec<u8>, Error> {
+        self.block_on(self.shared.read_part(blob, range))
+    }
+
     fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
         self.download(blobs.to_vec())
     }
@@ -107,28 +114,41 @@ impl RemoteStore for ExportStore {
         self.block_on(self.shared.upload(store, blobs))
     }
 
-    /// Adds a numbered marker, because objects in the store are never overwritten.
-    fn set_checkpoint(
+    /// Ignores the version, because each container counts its fences from the start.
+    fn replace_checkpoint(
         &self,
-        key: Digest,
-        _: (&str, Fence),
-        list: Option<Digest>,
+        trial: &TrialName,
+        _: CheckpointVersion,
+        root: Option<Digest>,
     ) -> Result<(), Error> {
-        let number = self.list(&checkpoint_prefix(key))?.len();
-        let list = list.map_or_else(|| "none".to_owned(), |list| list.to_string());
-        self.put_marker(&format!("{}/{number:010}-{list}", checkpoint_prefix(key)))
+        let version = CheckpointVersion::outside_of_leases();
+        CheckpointSlot::new(&trial.run_id, &trial.path).replace(self, version, root)
     }
 
-    fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
-        let markers = self.list(&checkpoint_prefix(key))?;
-        Ok(markers
-            .iter()
-            .max()
-            .and_then(|last| Digest::from_hex(last.split_once('-')?.1)))
+    fn checkpoint(&self, trial: &TrialName) -> Result<Option<Digest>, Error> {
+        CheckpointSlot::new(&trial.run_id, &trial.path).current(self)
     }
 }
 
-/// The prefix of the markers that record the checkpoints of one step.
-fn checkpoint_prefix(key: Digest) -> String {
-    format!("progress/{key}")
+impl CheckpointStore for ExportStore {
+    fn list_markers(&self, directory: &str) -> Result<Vec<String>, Error> {
+        self.list(directory)
+    }
+
+    fn add_marker(&self, name: &str) -> Result<(), Error> {
+        self.put_marker(name)
+    }
+
+    fn remove_marker(&self, name: &str) -> Result<(), Error> {
+        match self.block_on(self.shared.remove_marker(name)) {
+            // An exported run needs no right to delete, and never repeats a step that has succeeded.
+            Err(error) if error.code == Code::Forbidden => Ok(()),
+            removed => removed,
+        }
+    }
+
+    fn free_blobs(&self, blobs: &[Digest]) -> Result<(), Error> {
+        self.block_on(self.shared.remove(blobs))?;
+        self.cache.remove(blobs)
+    }
 }

@@ -182,7 +182,7 @@ fn checkpoints_are_not_collected_as_unreferenced() {
     let project = TestProject::with(
         "
 steps:
-  a: {command: 'mkdir -p ckpt; echo x >> ckpt/n; [ $(wc -l < ckpt/n) = 2 ]', keep: [ckpt/]}
+  a: {command: 'cd $DAGMAR_CHECKPOINT; echo x >> n; [ $(wc -l < n) = 2 ]'}
 ",
     );
     for run in ["r", "other"] {
@@ -297,9 +297,10 @@ fn a_removed_run_is_deleted_from_all_hosts_of_a_cluster() {
 steps:
   a: {command: 'echo said $who; echo $who > f', catalog: {put: [f]}}
   again:
-    command: 'echo kept $who >> k; echo $who $DAGMAR_ATTEMPT > o; [ $DAGMAR_ATTEMPT = 3 ]'
+    command: |
+      echo kept $who >> $DAGMAR_CHECKPOINT/k
+      echo $who $DAGMAR_ATTEMPT > o; [ $DAGMAR_ATTEMPT = 3 ]
     retry: 3
-    keep: [k]
     catalog: {put: [o]}
 ",
     );
@@ -354,7 +355,7 @@ steps:
 fn checkpoints_are_removed_with_their_run() {
     let cluster = Cluster::with(
         "
-steps: {a: {command: 'mkdir -p ckpt; echo kept by $DAGMAR_RUN > ckpt/n; exit 1', keep: [ckpt/]}}
+steps: {a: {command: 'cd $DAGMAR_CHECKPOINT; echo kept by $DAGMAR_RUN > n; exit 1'}}
 ",
     );
     for run in ["one", "two"] {
@@ -362,7 +363,7 @@ steps: {a: {command: 'mkdir -p ckpt; echo kept by $DAGMAR_RUN > ckpt/n; exit 1',
     }
 
     let has = |host: &str, text: &str| contains_text(&cluster.project.path(host), text.as_bytes());
-    assert!(has("c", "kept by one") && has("w", "kept by one"));
+    assert!(has("c", "kept by one"));
     let removed = cluster.dagmar(&["rm", "one"]);
     assert_eq!(removed.code, Some(0), "{removed:?}");
     assert!(!has("c/blobs", "kept by one") && has("c/blobs", "kept by two"));

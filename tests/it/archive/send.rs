@@ -169,11 +169,9 @@ fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
 
 #[test]
 fn checkpoints_are_sent_with_their_run() {
-    let steps =
-        "steps: {t: {keep: [ck/], command: 'mkdir -p ck; echo >>ck/n; wc -l <ck/n; false'}}";
+    let steps = "steps: {t: {command: 'cd $DAGMAR_CHECKPOINT; echo >>n; wc -l <n; false'}}";
     let project = TestProject::with(steps);
     let cluster = Cluster::in_project(TestProject::new());
-    project.write(".gitignore", "ck\n");
     for (run, flags) in [("copied", &["--isolated"][..]), ("in-place", &[])] {
         let failed = project.dagmar(&[&["run", "--run-id", run], flags].concat());
         assert!(!failed.err.contains("not stored"), "{failed:?}");

@@ -302,8 +302,8 @@ fn a_worker_stops_accepting_steps_and_exits_at_its_max_lifetime() {
 const EVICTED: &str = "
 steps:
   train:
-    keep: [state]
     command: |
+      cd $DAGMAR_CHECKPOINT
       test ! -e state || exec echo whole
       trap 'touch state; exit 0' TERM
       kill $(cut -d' ' -f4 /proc/$PPID/stat) OTHERS

@@ -2,7 +2,6 @@
 //! secrets of another project, and cannot block the worker for others.
 
 use std::net::TcpListener;
-use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -25,23 +24,19 @@ fn a_secret_command_gets_no_credentials_of_a_worker_without_a_task_user() {
 }
 
 #[test]
-fn kept_links_do_not_make_the_worker_write_outside_of_a_workspace() {
-    let cluster = cluster(&[], &[]);
-    symlink(".", cluster.project.path("a")).expect("the directory is writable");
-    // In the second attempt `a/a/up` is `up`, and would lead to the worker's data directory.
+fn a_checkpoint_has_nothing_that_its_links_lead_to_outside() {
     assert_succeeds(
-        &cluster,
+        &cluster(&[], &[]),
         "
 steps:
   one:
     retry: 2
-    keep: [a/a/, a/a/up/planted/]
     command: |
-      [ $DAGMAR_ATTEMPT = 1 ] || exit 0
-      rm a; mkdir -p a/a planted; touch a/a/file; ln -s ../.. a/a/up; ln -s . planted/link; exit 1
+      cd $DAGMAR_CHECKPOINT
+      [ $DAGMAR_ATTEMPT = 1 ] || { echo more >> file; exec test $(ls) = file; }
+      touch file; ln -s ../.. up; ln -s $PWD/../.. above; ln -s /etc/passwd users; exit 1
 ",
     );
-    assert!(!cluster.project.path("w/planted").exists());
 }
 
 #[test]

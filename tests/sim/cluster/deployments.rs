@@ -218,6 +218,7 @@ impl DeployedWorkload {
             commands.push(self.draw_team_command(state));
         }
 
+        commands.extend(checkpoint_commands(state));
         let alerts = state.alerts().pending_after(0).into_iter();
         commands.extend(alerts.map(|alert| Command::AlertDone {
             number: alert.number,
@@ -522,4 +523,19 @@ fn each_event_starts_one_run() {
         total.len() == 6 || replayed.is_some(),
         "some cases never occurred: {total:?}"
     );
+}
+
+/// Makes every fourth lease save a checkpoint. The lease may have ended when its command is applied.
+fn checkpoint_commands(state: &State) -> Vec<Command> {
+    state
+        .workers()
+        .flat_map(|worker| state.leases_of(worker.number))
+        .filter(|fence| fence.0 % 4 == 0)
+        .filter(|fence| {
+            state
+                .step_of_lease(*fence)
+                .is_some_and(|step| !step.has_checkpoint)
+        })
+        .map(|fence| Command::Checkpointed { fence })
+        .collect()
 }

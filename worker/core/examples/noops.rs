@@ -132,5 +132,6 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         in_place_snapshot: None,
         reuse: Default::default(),
         has_namespaces: false,
+        may_have_checkpoint: false,
     }
 }

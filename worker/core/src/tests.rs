@@ -252,6 +252,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         in_place_snapshot: None,
         reuse: Default::default(),
         has_namespaces: false,
+        may_have_checkpoint: false,
     }
 }
 

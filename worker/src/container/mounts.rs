@@ -77,6 +77,9 @@ pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
     for path in INPUT_FILES.iter().filter_map(env::var_os) {
         mounts.push(Mount::read_only(Path::new(&path)));
     }
+    if let Some(checkpoint) = env::var_os(variables::CHECKPOINT) {
+        mounts.push(Mount::writable(Path::new(&checkpoint)));
+    }
     if let Some(scratch) = env::var_os(variables::SCRATCH).map(PathBuf::from) {
         mounts.push(Mount::writable(&scratch));
         let inputs = fs::read(scratch.join(MOUNTS_FILE)).unwrap_or_default();

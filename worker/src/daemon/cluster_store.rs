@@ -10,12 +10,14 @@ use std::time::{Duration, Instant};
 use dagmar_client::connection::{self, Address, AddressList, Connection, Credentials};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::lease::TrialName;
 use dagmar_common::namespace::Namespace;
 use dagmar_proto::convert::{
     blob_chunk_from_wire, blob_chunks, digest_bytes, digests, from_status,
 };
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
+use dagmar_storage::checkpoint::{CheckpointSlot, CheckpointVersion};
 use dagmar_storage::trace::Salt;
 use dagmar_storage::{BlobStore, CacheEntry, SharedStore};
 use dagmar_supervisor::sync::lock;
@@ -267,27 +269,38 @@ impl RemoteStore for ClusterStore {
         })
     }
 
-    fn set_checkpoint(
-        &self,
-        key: Digest,
-        (run, fence): (&str, Fence),
-        file_list: Option<Digest>,
-    ) -> Result<(), Error> {
-        let key = key.0.to_vec();
-        let digest = file_list.map_or_else(Vec::new, |file_list| file_list.0.to_vec());
-        let request = v1::PutCheckpointRequest {
-            key,
+    fn register_files(&self, fence: Fence, roots: &[Digest]) -> Result<(), Error> {
+        let request = v1::RegisterFilesRequest {
             fence: fence.0,
-            digest,
-            run_id: run.to_owned(),
+            digests: digest_bytes(roots.iter().copied()),
+        };
+        self.call(async |mut service| service.register_files(request.clone()).await)
+            .map(drop)
+    }
+
+    fn replace_checkpoint(
+        &self,
+        trial: &TrialName,
+        version: CheckpointVersion,
+        root: Option<Digest>,
+    ) -> Result<(), Error> {
+        let slot = CheckpointSlot::new(&trial.run_id, &trial.path);
+        let request = v1::PutCheckpointRequest {
+            key: slot.step.0.to_vec(),
+            fence: version.fence.0,
+            digest: root.map_or_else(Vec::new, |root| root.0.to_vec()),
+            run_id: trial.run_id.to_string(),
+            sequence: version.sequence,
         };
         self.call(async |mut service| service.put_checkpoint(request.clone()).await)
             .map(drop)
     }
 
-    fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
+    fn checkpoint(&self, trial: &TrialName) -> Result<Option<Digest>, Error> {
+        let slot = CheckpointSlot::new(&trial.run_id, &trial.path);
         let request = v1::GetCheckpointRequest {
-            key: key.0.to_vec(),
+            key: slot.step.0.to_vec(),
+            run_id: trial.run_id.to_string(),
         };
         let response =
             self.call(async |mut service| service.get_checkpoint(request.clone()).await)?;

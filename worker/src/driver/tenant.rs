@@ -11,7 +11,7 @@ use std::{io, thread};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::lease::{Outcome, StartTrial, TenantId};
+use dagmar_common::lease::{Outcome, StartTrial, TenantId, TrialStatus};
 use dagmar_worker_core::{AgentInput, StopCause};
 use rustix::io::Errno;
 use tracing::{error, warn};
@@ -597,9 +597,11 @@ impl Tenant {
         }
 
         let fence = outcome.fence;
+        // A cancelled trial is here for one try at saving its checkpoint.
+        let is_cancelled = outcome.status == TrialStatus::Cancelled;
         self.stages.publish(outcome, ended)?;
         // Its process ended before the stop arrived, which must not wait for the store.
-        if self.stopping.contains(&fence) {
+        if self.stopping.contains(&fence) && !is_cancelled {
             self.inputs.extend(self.stages.abandon(fence));
         }
         Ok(())

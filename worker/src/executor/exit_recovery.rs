@@ -54,7 +54,8 @@ pub fn recover(
             .attempt
             .as_ref()
             .is_some_and(|attempt| attempt.has_inputs());
-        if !started_fences.contains(fence) || !is_readable || running.publishes || has_inputs {
+        let publishes = running.publishes || has_inputs || running.has_checkpoint();
+        if !started_fences.contains(fence) || !is_readable || publishes {
             return false;
         }
 

@@ -247,12 +247,14 @@ impl Listener {
         let outcome = self.conclude(&running, exited, verdict, usage);
 
         // A trial that publishes files needs its output files until it is published.
-        let publishes = !has_environment || has_data_to_publish(&running, &outcome);
+        let has_files = !has_environment || has_data_to_publish(&running, &outcome);
+        let is_cancelled = outcome.status == TrialStatus::Cancelled;
+        let publishes = running.has_checkpoint() || (has_files && !is_cancelled);
         if has_output_files && !publishes {
             self.reported_outputs
                 .push((running.output.clone(), running.parameters.is_some()));
         }
-        if publishes && outcome.status != TrialStatus::Cancelled {
+        if publishes {
             self.request_publishing(running, outcome);
         } else {
             self.reports.push(TrialReport::Finished(outcome));

@@ -413,6 +413,7 @@ impl TrialRunner {
             attempt: reservation.attempt,
             home: reservation.home,
         };
+        running.continue_metrics();
         trials.running.insert(fence, running);
         Ok(())
     }
@@ -786,8 +787,7 @@ fn publishes(
         return Ok(true);
     }
     // The directory of a resident process is neither searched nor removed after a trial.
-    let has_files = workspace
-        .is_some_and(|workspace| workspace.process_set().is_none() || !start.task.keep.is_empty());
+    let has_files = workspace.is_some_and(|workspace| workspace.process_set().is_none());
     Ok(start.task.is_traced() || has_files || returns_data(&start.task))
 }
 

@@ -123,6 +123,22 @@ pub(super) struct RunningTrial {
 }
 
 impl RunningTrial {
+    /// Makes the series of an attempt that has restored a checkpoint continue the earlier ones.
+    pub(super) fn continue_metrics(&self) {
+        if let Some(attempt) = &self.attempt
+            && let Some(origin) = attempt.checkpoint.origin()
+        {
+            self.metrics.continue_from(origin);
+        }
+    }
+
+    /// Whether an ended trial has a checkpoint to save or to discard.
+    pub(super) fn has_checkpoint(&self) -> bool {
+        self.attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.checkpoint.needs_finishing())
+    }
+
     /// Copies the last metrics to the log. Call it before the outputs are removed.
     pub(super) fn close_metrics(&self, logs: &LogStore) {
         let exported = self
@@ -137,7 +153,12 @@ impl RunningTrial {
             .workspace
             .iter()
             .map(|workspace| workspace.path().to_owned());
-        let scratch = self.attempt.iter().map(|attempt| attempt.scratch.clone());
+        let scratch = self.attempt.iter().flat_map(|attempt| {
+            [
+                attempt.scratch.clone(),
+                attempt.checkpoint.path().to_owned(),
+            ]
+        });
         let home = self.home.iter().map(|home| home.path().to_owned());
         self.files = is_limited.then(|| TrialFiles::new(workspace.chain(scratch).chain(home), at));
         self.started_at = Some(at);

@@ -101,11 +101,20 @@ impl MetricFile {
         }))
     }
 
+    /// Records that the series continue those of the attempts since the lease `origin`. Call it
+    /// before anything is read.
+    pub fn continue_from(&self, origin: Fence) {
+        let mut follower = lock(&self.0);
+        follower.pending = step_metrics::continuation_line(origin);
+        follower.summary.is_partial = true;
+    }
+
     /// Copies the lines that are new.
     pub fn poll(&self, logs: &LogStore) {
         let mut follower = lock(&self.0);
         if !follower.is_closed {
             follower.read(logs);
+            follower.store(logs);
         }
     }
 

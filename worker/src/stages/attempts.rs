@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, DirBuilder};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use dagmar_common::data::{self, DataRef};
@@ -18,13 +19,16 @@ use dagmar_common::python_objects::has_views;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::format_step_reference;
 use dagmar_common::value::Value;
-use dagmar_storage::BlobSource;
+use dagmar_daemon::clock;
+use dagmar_storage::{BlobSource, files};
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::sync::lock;
 use serde_json::json;
+use tempfile::TempDir;
 use tracing::warn;
 
 use super::cache::Miss;
+use super::checkpoints::{self, CheckpointDir};
 use super::data_socket::DataSocket;
 use super::environment_records::Recording;
 use super::resident_files::ResidentFiles;
@@ -38,7 +42,7 @@ use crate::task::environment::{InputPaths, gets_paths, has_placeholders};
 use crate::task::location::runs_directly;
 use crate::task::parameters::{self, Parameters, WriteError};
 use crate::task::value_reader::ValueReader;
-use crate::task::variables::{DATA_SOCKET, DATA_TOKEN, SCRATCH};
+use crate::task::variables::{CHECKPOINT, DATA_SOCKET, DATA_TOKEN, SCRATCH};
 use crate::{run_as, untrusted_files};
 
 /// In a scratch directory: the Python objects that the step has pickled.
@@ -55,7 +59,7 @@ const PROVIDED_FILE: &str = ".dagmar/provided.json";
 /// and Python scripts read the objects from here.
 const OBJECTS_FILE: &str = ".dagmar/objects.json";
 
-const SCRATCH_MODE: u32 = 0o700;
+pub(super) const SCRATCH_MODE: u32 = 0o700;
 const FREE_PREFIX: &str = "free-";
 const FREE_DIRS_MAX: usize = 256;
 
@@ -63,6 +67,7 @@ pub struct Attempt {
     pub(crate) start: StartTrial,
     /// Its private directory, which may not exist yet.
     pub scratch: PathBuf,
+    pub(crate) checkpoint: CheckpointDir,
     pub(super) environment: OnceLock<Arc<Recording>>,
     inputs: Mutex<BTreeMap<PathBuf, InputGuard>>,
     /// The parameters in which paths have replaced references.
@@ -109,6 +114,8 @@ pub struct AttemptTable {
     by_fence: Mutex<HashMap<Fence, Arc<Attempt>>>,
     /// Scratch directories that were left empty. Renaming one is cheaper than making one.
     free: Mutex<Vec<PathBuf>>,
+    /// Starts at the time, so that no name of an earlier daemon is used again.
+    next_free_number: AtomicU64,
     /// None if it cannot be opened.
     socket: OnceLock<Option<DataSocket>>,
     pub(super) returned_paths: ReturnedPaths,
@@ -119,10 +126,11 @@ pub struct AttemptTable {
 pub struct Attempts(pub(super) Arc<Workspaces>);
 
 impl Attempt {
-    fn new(start: &StartTrial, scratch: PathBuf) -> Attempt {
+    fn new(start: &StartTrial, table: &AttemptTable) -> Attempt {
         Attempt {
             start: start.clone(),
-            scratch,
+            scratch: table.scratch_dir(start.fence),
+            checkpoint: CheckpointDir::new(&table.root, start),
             environment: OnceLock::new(),
             inputs: Mutex::default(),
             substituted: OnceLock::new(),
@@ -181,6 +189,7 @@ impl AttemptTable {
             root,
             by_fence: Mutex::default(),
             free: Mutex::default(),
+            next_free_number: AtomicU64::new(clock::wall().0.unsigned_abs()),
             socket: OnceLock::new(),
             returned_paths: ReturnedPaths::default(),
         }
@@ -206,59 +215,107 @@ impl AttemptTable {
     pub(super) fn register(&self, start: &StartTrial) -> Arc<Attempt> {
         lock(&self.by_fence)
             .entry(start.fence)
-            .or_insert_with(|| Arc::new(Attempt::new(start, self.scratch_dir(start.fence))))
+            .or_insert_with(|| Arc::new(Attempt::new(start, self)))
             .clone()
     }
 
-    /// Ends an attempt. Returns its scratch directory if that is left to remove.
-    pub(super) fn release(&self, fence: Fence) -> Option<PathBuf> {
-        lock(&self.by_fence).remove(&fence);
-        let scratch = self.scratch_dir(fence);
-        let is_pristine = is_pristine(&scratch).ok()?;
-        let mut free = lock(&self.free);
-        let renamed = self.root.join(format!("{FREE_PREFIX}{fence}"));
-        if is_pristine && free.len() < FREE_DIRS_MAX && fs::rename(&scratch, &renamed).is_ok() {
-            free.push(renamed);
-            return None;
-        }
-        Some(scratch)
+    pub(super) fn all(&self) -> Vec<Arc<Attempt>> {
+        lock(&self.by_fence).values().cloned().collect()
     }
 
-    /// Forgets the attempts of an earlier daemon that no longer run, and returns the scratch
-    /// directories to remove.
+    /// Ends an attempt. Returns its directories that are left to remove.
+    pub(super) fn release(&self, fence: Fence) -> Vec<PathBuf> {
+        let mut leftovers = Vec::new();
+        let attempt = lock(&self.by_fence).remove(&fence);
+        if let Some(attempt) = attempt {
+            leftovers.extend(self.close_checkpoint(&attempt.checkpoint));
+        }
+
+        let scratch = self.scratch_dir(fence);
+        match is_pristine(&scratch) {
+            Ok(true) if self.recycle(&scratch) => {}
+            Ok(_) => leftovers.push(scratch),
+            Err(_) => {}
+        }
+        leftovers
+    }
+
+    /// Keeps an empty directory for another attempt. Returns false if it is still at its path.
+    pub(super) fn recycle(&self, directory: &Path) -> bool {
+        let mut free = lock(&self.free);
+        if free.len() < FREE_DIRS_MAX
+            && let Some(renamed) = self.move_aside(directory)
+        {
+            free.push(renamed);
+            return true;
+        }
+        false
+    }
+
+    /// Renames a path to one that the next daemon removes, and returns that.
+    pub(super) fn move_aside(&self, path: &Path) -> Option<PathBuf> {
+        let number = self.next_free_number.fetch_add(1, Ordering::Relaxed);
+        let renamed = self.root.join(format!("{FREE_PREFIX}{number}"));
+        fs::rename(path, &renamed).ok()?;
+        Some(renamed)
+    }
+
+    /// A directory that only the worker can enter, on the file system of the scratch directories.
+    pub(super) fn temporary_dir(&self) -> Result<TempDir, Error> {
+        files::create_dir_all(&self.root)?;
+        tempfile::Builder::new()
+            .prefix(FREE_PREFIX)
+            .permissions(fs::Permissions::from_mode(SCRATCH_MODE))
+            .tempdir_in(&self.root)
+            .map_err(|error| Error::storage("write to", &self.root, &error))
+    }
+
+    /// Forgets the attempts of an earlier daemon that no longer run, and returns the directories to
+    /// remove.
     pub(super) fn forget_stale(&self, is_running: impl Fn(Fence) -> bool) -> Vec<PathBuf> {
         lock(&self.by_fence).retain(|fence, _| is_running(*fence));
-        let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
-        let is_stale = |entry: &fs::DirEntry| {
+        let entries = Vec::from_iter(fs::read_dir(&self.root).into_iter().flatten().flatten());
+        let mut stale = Vec::new();
+        for entry in entries {
             let name = entry.file_name().to_string_lossy().into_owned();
-            name.starts_with(FREE_PREFIX)
-                || name.parse().is_ok_and(|fence| !is_running(Fence(fence)))
-        };
-        entries.filter(is_stale).map(|entry| entry.path()).collect()
+            let has_ended = name.parse().is_ok_and(|fence| !is_running(Fence(fence)));
+            if has_ended || name.starts_with(FREE_PREFIX) {
+                stale.push(entry.path());
+            } else if self.is_stale_checkpoint(&entry.path()) {
+                // The next attempt may need this path before the removal has happened.
+                stale.extend(self.move_aside(&entry.path()));
+            }
+        }
+        stale
     }
 
     fn create_scratch(&self, scratch: &Path) -> io::Result<()> {
         if scratch.exists() {
             return Ok(());
         }
+        self.create_private_dir(scratch)
+    }
+
+    /// Creates an empty directory of the task user.
+    pub(super) fn create_private_dir(&self, path: &Path) -> io::Result<()> {
         let free = lock(&self.free).pop();
         if let Some(free) = free
-            && fs::rename(free, scratch).is_ok()
+            && fs::rename(free, path).is_ok()
         {
             // Other steps could write there while it was free.
-            if is_pristine(scratch)? {
+            if is_pristine(path)? {
                 return Ok(());
             }
-            remove_all(scratch)?;
+            remove_all(path)?;
         }
 
         fs::create_dir_all(&self.root)?;
         DirBuilder::new()
             .recursive(true)
             .mode(SCRATCH_MODE)
-            .create(scratch)?;
+            .create(path)?;
         if let Some(user) = run_as::current() {
-            lchown(scratch, Some(user.uid), Some(user.gid))?;
+            lchown(path, Some(user.uid), Some(user.gid))?;
         }
         Ok(())
     }
@@ -273,7 +330,7 @@ fn is_pristine(scratch: &Path) -> io::Result<bool> {
 }
 
 impl Attempts {
-    /// Creates the scratch directory of a trial that is about to start, and adds its variables.
+    /// Creates the directories of a trial that is about to start, and adds its variables.
     pub fn begin(
         &self,
         start: &StartTrial,
@@ -284,6 +341,11 @@ impl Attempts {
         let scratch = table.scratch_dir(start.fence);
         table.create_scratch(&scratch)?;
         variables.push_entry(SCRATCH, scratch.as_os_str().as_bytes());
+
+        checkpoints::start_saving(&self.0)?;
+        table.open_checkpoint(&attempt.checkpoint)?;
+        variables.push_entry(CHECKPOINT, attempt.checkpoint.path().as_os_str().as_bytes());
+
         if let Some(socket) = self.socket() {
             variables.push_entry(DATA_SOCKET, socket.path().as_os_str().as_bytes());
             variables.push_entry(DATA_TOKEN, socket.token(start.fence).as_bytes());
@@ -307,6 +369,7 @@ impl Attempts {
     pub fn adopt(&self, start: &StartTrial) -> Arc<Attempt> {
         let workspaces = &self.0;
         let attempt = self.0.attempts.register(start);
+        attempt.checkpoint.adopt();
         let values = if gets_paths(&start.task) {
             given(start)
         } else {
@@ -337,6 +400,9 @@ impl Attempts {
     /// Answers the requests of adopted trials. Call it when all are adopted.
     pub fn resume_serving(&self) {
         self.socket();
+        if let Err(error) = checkpoints::start_saving(&self.0) {
+            warn!("cannot save the checkpoints of running steps: {error}");
+        }
     }
 
     /// The running attempt that has this `$DAGMAR_DATA_TOKEN`.

@@ -16,7 +16,7 @@ use tracing::warn;
 
 use super::EndedTrial;
 use super::project_copy::ProjectCopy;
-use super::workspaces::{PreparedWorkspace, Workspaces, trial_of};
+use super::workspaces::{PreparedWorkspace, Workspaces};
 use crate::path_locks::PathLock;
 use crate::run_as;
 use crate::task::location::runs_directly;
@@ -24,6 +24,8 @@ use crate::task::location::runs_directly;
 /// A job owns the path lock of its trial, so the lock stays held even if the trial is abandoned.
 pub(super) enum Job {
     Prepare(StartTrial, Result<Option<PathLock>, Error>),
+    /// Prepares a trial that needs nothing else, and so gets no workspace.
+    RestoreCheckpoint(StartTrial),
     Publish {
         outcome: Outcome,
         ended: EndedTrial,
@@ -110,9 +112,6 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
                 Some(copy) => workspaces.recycle(*copy),
                 None => workspaces.remove(&path),
             }
-            if let Some(fence) = trial_of(&path) {
-                workspaces.remove(&workspaces.checkpoint_dir(fence));
-            }
             None
         }
         Job::ResizeCaches => {
@@ -123,6 +122,10 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
         }
         Job::Prepare(start, Err(error)) => Some(JobResult::Prepared(start, Err(error), None)),
         Job::Prepare(start, Ok(lock)) => Some(prepare(workspaces, start, lock)),
+        Job::RestoreCheckpoint(start) => Some(match workspaces.restore_checkpoint(&start) {
+            Ok(()) => JobResult::Prepared(start, Ok(None), None),
+            Err(error) => JobResult::Prepared(start, Err(error), None),
+        }),
         Job::Publish {
             outcome,
             ended,
@@ -144,6 +147,7 @@ fn prepare(workspaces: &Workspaces, start: StartTrial, lock: Option<PathLock>) -
         None => &workspaces.root,
     };
     if let Some(outcome) = workspaces.cached_outcome(&start, project) {
+        workspaces.discard_unneeded_checkpoint(&start);
         return JobResult::CacheHit(outcome, workspace);
     }
 
@@ -162,6 +166,7 @@ fn provide_inputs(
     workspace: Option<&mut PreparedWorkspace>,
 ) -> Result<(), Error> {
     workspaces.prepare_inputs(start)?;
+    workspaces.restore_checkpoint(start)?;
     if let Some(workspace) = workspace {
         workspaces.move_to_resident(start, workspace)?;
     }
@@ -170,28 +175,26 @@ fn provide_inputs(
 
 fn publish(
     workspaces: &Workspaces,
-    outcome: Outcome,
+    mut outcome: Outcome,
     mut ended: EndedTrial,
     is_awaited: &AtomicBool,
     lock: Option<PathLock>,
 ) -> JobResult {
-    let recording = workspaces.observe(&outcome, &ended);
     let has_succeeded = outcome.status == TrialStatus::Succeeded;
-    if let Err(error) = workspaces.store_checkpoint(outcome.fence, has_succeeded) {
-        warn!(
-            "cannot save the checkpoint of lease {}: {error}",
-            outcome.fence
-        );
+    if outcome.status != TrialStatus::Cancelled {
+        let recording = workspaces.observe(&outcome, &ended);
+        outcome = workspaces.publish(outcome, &ended, is_awaited);
+        if let Some(recording) = recording {
+            workspaces.record(recording, &mut outcome, &ended, is_awaited);
+        }
     }
 
-    let mut outcome = workspaces.publish(outcome, &ended, is_awaited);
-    if let Some(recording) = recording {
-        workspaces.record(recording, &mut outcome, &ended, is_awaited);
-    }
+    // After the files: a step that cannot store them has failed, and still needs its checkpoint.
+    workspaces.finish_checkpoint(&mut outcome, ended.masks.as_deref(), is_awaited);
     if !has_succeeded
         && let Some(workspace) = &ended.workspace
         && let Some(run) = &workspace.run
-        && let Err(error) = workspaces.register_failed_files(run, &outcome)
+        && let Err(error) = workspaces.register_failed_files(&outcome)
     {
         warn!(
             "cannot register the files of lease {} for removal with {run}: {error}",

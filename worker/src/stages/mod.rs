@@ -11,6 +11,7 @@ mod checkpoints;
 mod data_socket;
 mod environment_records;
 mod extra_threads;
+mod failed_files;
 mod fetching;
 mod jobs;
 mod large_values;
@@ -39,7 +40,6 @@ use std::{fs, io};
 pub use attempts::{Attempt, Attempts};
 pub use cache::{CacheForecaster, CachePrediction, ExecutorLink, SESSION_VARIABLES};
 pub use catalog_get::select_artifacts;
-pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
@@ -95,8 +95,6 @@ pub struct Stages {
     wake: Arc<dyn Fn() + Send + Sync>,
     preparing: HashSet<Fence>,
     publishing: HashMap<Fence, PendingPublish>,
-    /// Whether the checkpoint thread has started.
-    has_checkpoint_thread: AtomicBool,
     /// Set if other runs use the same directory.
     pub locks: Option<PathLocks>,
 }
@@ -175,7 +173,6 @@ impl Stages {
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
     pub fn adopt_workspace(&self, fence: Fence, run: Option<RunId>) -> Option<Workspace> {
         let path = self.workspaces.workspace_of(fence);
-        self.resume_checkpoints(fence);
         if !path.exists() {
             return None;
         }
@@ -185,14 +182,6 @@ impl Stages {
             python: Box::new(Ok(None)),
         };
         Some(self.workspace(prepared, run))
-    }
-
-    fn resume_checkpoints(&self, fence: Fence) {
-        if self.workspaces.checkpoint_dir(fence).exists() {
-            // If the thread cannot start, the existing checkpoint is still valid.
-            let _ =
-                checkpoints::start_checkpoint_thread(&self.workspaces, &self.has_checkpoint_thread);
-        }
     }
 
     fn workspace(
@@ -254,8 +243,11 @@ impl Stages {
             }
         }
 
-        if let Some(scratch) = self.workspaces.attempts.release(fence) {
-            self.remove_later(scratch)?;
+        if let AgentInput::ProcessStopped { .. } = input {
+            self.workspaces.save_interrupted_checkpoint(fence);
+        }
+        for directory in self.workspaces.attempts.release(fence) {
+            self.remove_later(directory)?;
         }
         Ok(())
     }
@@ -293,13 +285,17 @@ impl Stages {
             wake: Arc::new(|| ()),
             preparing: HashSet::new(),
             publishing: HashMap::new(),
-            has_checkpoint_thread: AtomicBool::new(false),
             locks: None,
         }
     }
 
     /// Whether something has to happen before the process starts.
     pub fn needs_preparation(&self, start: &StartTrial) -> bool {
+        self.needs_files(start) || self.workspaces.may_have_checkpoint(start)
+    }
+
+    /// Whether every attempt of a step needs preparation.
+    fn needs_files(&self, start: &StartTrial) -> bool {
         let has_files = if self.workspaces.is_in_place(start) {
             !start.task.catalog.get.is_empty()
         } else {
@@ -395,11 +391,13 @@ impl Stages {
         if let Some(modules) = self.workspaces.modules_of(&start) {
             modules.prepare(&start);
         }
-        if !start.task.keep.is_empty() && !self.workspaces.is_in_place(&start) {
-            checkpoints::start_checkpoint_thread(&self.workspaces, &self.has_checkpoint_thread)?;
-        }
 
         self.start_threads()?;
+        if self.workspaces.may_have_checkpoint(&start) && !self.needs_files(&start) {
+            let _ = self.jobs.send(Job::RestoreCheckpoint(start));
+            return Ok(());
+        }
+
         let jobs = self.jobs.clone();
         // Sending cannot fail, because the threads outlive this sender.
         let enqueue = move |start, lock| drop(jobs.send(Job::Prepare(start, lock)));

@@ -2,6 +2,8 @@
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::lease::TrialName;
+use dagmar_storage::checkpoint::CheckpointVersion;
 use dagmar_storage::trace::Salt;
 use dagmar_storage::{BlobStore, CacheEntry};
 
@@ -12,19 +14,24 @@ pub trait RemoteStore: Send + Sync {
     /// Returns when the blobs are durable there.
     fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
 
-    /// Points `key` at the file list of a trial's checkpoint; None clears it.
-    fn set_checkpoint(
+    /// Commits the checkpoint of a trial, whose blobs were sent; None discards it.
+    fn replace_checkpoint(
         &self,
-        _key: Digest,
-        _trial: (&str, Fence),
-        _list: Option<Digest>,
+        _trial: &TrialName,
+        _version: CheckpointVersion,
+        _root: Option<Digest>,
     ) -> Result<(), Error> {
         Ok(())
     }
 
-    /// The file list of the latest checkpoint under this key.
-    fn checkpoint(&self, _key: Digest) -> Result<Option<Digest>, Error> {
+    /// The root of the current checkpoint of a trial's step.
+    fn checkpoint(&self, _trial: &TrialName) -> Result<Option<Digest>, Error> {
         Ok(None)
+    }
+
+    /// Has these trees deleted with the run of this lease.
+    fn register_files(&self, _fence: Fence, _roots: &[Digest]) -> Result<(), Error> {
+        Ok(())
     }
 
     /// Restarts the retention of blobs. Returns those that must be sent again for that.

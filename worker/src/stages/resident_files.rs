@@ -2,8 +2,8 @@
 //!
 //! Where each trial has a copy of the project, the process has one *directory* for all of its
 //! trials, which take turns in it. A trial that needs preparation gets a workspace as usual. The
-//! first such workspace becomes the directory. From later ones, only the files of `catalog` and
-//! `keep` are moved there.
+//! first such workspace becomes the directory. From later ones, only the files of `catalog` are
+//! moved there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -110,7 +110,7 @@ impl Drop for ResidentFiles {
 impl Stages {
     /// Whether a fresh process of this trial would have a workspace.
     pub fn uses_workspace(&self, start: &StartTrial) -> bool {
-        !self.workspaces.is_in_place(start) && self.needs_preparation(start)
+        !self.workspaces.is_in_place(start) && self.needs_files(start)
     }
 
     pub fn resident_files(&self, process_set: u64, has_directory: bool) -> Arc<ResidentFiles> {
@@ -142,7 +142,7 @@ impl Stages {
     pub fn ready_workspace(&self, start: &StartTrial) -> Option<Workspace> {
         let files = self.workspaces.resident_with_directory(start.fence)?;
         let python = files.ready_for(&start.task)?;
-        if self.needs_inputs(start) {
+        if self.needs_inputs(start) || self.workspaces.may_have_checkpoint(start) {
             return None;
         }
 
@@ -160,7 +160,6 @@ impl Stages {
     pub fn adopt_resident(&self, start: &StartTrial, process_set: u64) -> Workspace {
         let files = self.resident_files(process_set, true);
         self.assign_resident(start, &files);
-        self.resume_checkpoints(start.fence);
         let path = self.workspaces.workspace_of(start.fence);
         let python = Box::new(Ok(None));
         let prepared = PreparedWorkspace {
@@ -234,7 +233,7 @@ impl Workspaces {
             python,
             patterns,
         });
-        self.begin_checkpoints(start, directory)
+        Ok(())
     }
 }
 
@@ -243,7 +242,6 @@ fn patterns_of(task: &Task) -> BTreeSet<String> {
         .get
         .iter()
         .chain(&task.catalog.put)
-        .chain(&task.keep)
         .cloned()
         .collect()
 }

@@ -30,7 +30,7 @@ use tracing::warn;
 use super::attempts::{Attempt, AttemptTable, PUT_LINKS_SUBDIR};
 use super::cache::{CacheState, OUTCOME_RESERVE_BYTES};
 use super::catalog_put::{OutputWriter, PutSource};
-use super::checkpoints::CHECKPOINT_PREFIX;
+use super::checkpoints::Checkpoints;
 use super::environment_records::Recordings;
 use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
@@ -61,14 +61,10 @@ const RESEND_DELAY: Duration = Duration::from_secs(1);
 /// fetched.
 type Project = Arc<Mutex<Option<Arc<Tree>>>>;
 
-/// The trial of a workspace, or of a checkpoint directory.
+/// The trial of a workspace.
 pub fn trial_of(path: &Path) -> Option<Fence> {
     let name = path.file_name()?.to_str()?;
-    name.strip_prefix(CHECKPOINT_PREFIX)
-        .unwrap_or(name)
-        .parse()
-        .ok()
-        .map(Fence)
+    name.parse().ok().map(Fence)
 }
 
 /// The workspace of a trial, and the copy of the project that it is.
@@ -135,6 +131,7 @@ pub struct Workspaces {
     load_budget: Option<Arc<LoadBudget>>,
     pub(super) cache: CacheState,
     pub(super) attempts: AttemptTable,
+    pub(super) checkpoints: Checkpoints,
     pub(super) inputs: SharedInputs,
     pub(super) recordings: Recordings,
     projects: Mutex<HashMap<Digest, Project>>,
@@ -171,6 +168,7 @@ impl Workspaces {
             load_budget: None,
             cache: CacheState::default(),
             attempts: AttemptTable::new(workspaces.with_file_name("scratch")),
+            checkpoints: Checkpoints::default(),
             inputs: SharedInputs::new(
                 workspaces.with_file_name("inputs"),
                 settings.cache_bytes_max,
@@ -319,8 +317,7 @@ impl Workspaces {
         Ok(Some(PreparedWorkspace { path, copy, python }))
     }
 
-    /// Creates a workspace with the project, the artifacts and the checkpoint of a trial, and
-    /// fetches its secrets.
+    /// Creates a workspace with the project and the artifacts of a trial, and fetches its secrets.
     fn fill_workspace(
         &self,
         start: &StartTrial,
@@ -334,7 +331,6 @@ impl Workspaces {
             }
         };
         self.get_inputs(start, path)?;
-        self.restore_checkpoint(start, path)?;
 
         if let Some(user) = run_as::current() {
             user.chown_tree(path)
@@ -530,11 +526,14 @@ impl Workspaces {
             return Ok(());
         }
 
-        let own = match &ended.workspace {
+        let mut own = match &ended.workspace {
             Some(workspace) => vec![workspace.path()],
             None if self.remote.is_some() => vec![&*ended.directory],
             None => vec![&*self.root, &*ended.directory],
         };
+        if !attempt.checkpoint.path().is_symlink() {
+            own.push(attempt.checkpoint.path());
+        }
         let allowed: Vec<_> = own
             .into_iter()
             .flat_map(Path::canonicalize)
@@ -713,15 +712,9 @@ fn can_be_recorded(outcome: &Outcome, task: &Task) -> bool {
 
 /// Lists the files that are lost with the workspace, if the outcome has room for that.
 fn note_unstored_files(outcome: &mut Outcome, ended: &EndedTrial, catalog: &Catalog) {
-    let checkpointed = if outcome.status == TrialStatus::Succeeded {
-        &[][..]
-    } else {
-        &ended.task.keep
-    };
     let stored: Vec<_> = catalog
         .put
         .iter()
-        .chain(checkpointed)
         .filter_map(|text| PathPattern::new(text).ok())
         .collect();
     let summary = run_as::impersonate(|| unstored_files::summary(&ended.directory, &stored));

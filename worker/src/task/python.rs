@@ -108,6 +108,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/objects.py",
     "runtime/outputs.py",
     "runtime/parameters.py",
+    "runtime/plain_calls.py",
     "runtime/preload.py",
     "runtime/proxy.py",
     "runtime/resident.py",

@@ -118,10 +118,8 @@ fn evict_oldest(caches: &mut HashMap<SecretCacheKey, UsedCache>) {
 
 impl SecretCacheKey {
     fn of(start: &StartTrial) -> SecretCacheKey {
-        let code = match start.code_snapshot {
-            // Checkpoints differ from run to run.
-            Some(code) if start.task.keep.is_empty() => code,
-            _ => return SecretCacheKey::Run(start.name.run),
+        let Some(code) = start.code_snapshot else {
+            return SecretCacheKey::Run(start.name.run);
         };
         let patterns: Vec<PathPattern> = start
             .task

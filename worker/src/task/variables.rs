@@ -24,6 +24,8 @@ pub const ARGUMENTS: &str = "DAGMAR_ARGUMENTS";
 
 /// The private directory of an attempt.
 pub const SCRATCH: &str = "DAGMAR_SCRATCH";
+/// The directory that is saved for the next attempt of a step.
+pub const CHECKPOINT: &str = "DAGMAR_CHECKPOINT";
 /// The file to which an attempt appends its metrics.
 pub const METRICS: &str = "DAGMAR_METRICS";
 
@@ -41,10 +43,11 @@ pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 pub const SNAPSHOT: &str = "DAGMAR_SNAPSHOT";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const RESERVED: [&str; 34] = [
+pub const RESERVED: [&str; 35] = [
     ON_CLUSTER,
     TRACED,
     SCRATCH,
+    CHECKPOINT,
     METRICS,
     DATA_SOCKET,
     DATA_TOKEN,

@@ -284,6 +284,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
         in_place_snapshot: None,
         reuse: Default::default(),
         has_namespaces: false,
+        may_have_checkpoint: false,
     }
 }
 

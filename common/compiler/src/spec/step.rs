@@ -302,7 +302,7 @@ pub(super) fn read_task<'t>(
         cache: None,
         trace: false,
         varies: read_patterns(fields, "varies", report),
-        keep: read_patterns(fields, "keep", report),
+        keep: Vec::new(),
         replay: None,
         poll: policy.poll,
     };

@@ -173,8 +173,9 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), SqlE
 fn emit_metric_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
     run.for_each_node(|node| {
         let step = format_step_path(&node.path);
-        for source in &MetricSource::all_of(node) {
-            run.for_each_metric(source, |value| {
+        for source in MetricSource::all_of(node) {
+            let source = source.alone();
+            run.for_each_metric(&source, |value| {
                 let number = step_metrics::number(value.json).filter(|number| number.is_finite());
                 let row = vec![
                     text(run.record.run_id.as_str()),

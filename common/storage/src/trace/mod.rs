@@ -152,6 +152,8 @@ pub enum Doubt {
     UnrestorableWrite(TracedPath),
     /// Some or all system calls were not observed.
     NotTraced(String),
+    /// The attempt continued the work of another one, whose inputs the trace lacks.
+    RestoredCheckpoint,
 }
 
 /// What a cache hit repeats, besides the writes.
@@ -309,6 +311,7 @@ impl fmt::Display for Doubt {
                 write!(f, "the step wrote {path}, which cannot be restored")
             }
             Doubt::NotTraced(reason) => write!(f, "the step could not be traced: {reason}"),
+            Doubt::RestoredCheckpoint => write!(f, "the step continued from a checkpoint"),
         }
     }
 }

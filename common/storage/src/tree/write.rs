@@ -168,6 +168,17 @@ impl<'a> TreeWriter<'a> {
         Ok(hash)
     }
 
+    /// Adds a file of at most [`PACKED_FILE_BYTES_MAX`] from memory.
+    pub fn add_small(
+        &mut self,
+        path: PathBuf,
+        bytes: &[u8],
+        is_executable: bool,
+    ) -> Result<(), Error> {
+        let (hash, size) = self.pack(&path, bytes, bytes.len() as u64)?;
+        self.add_stored(path, hash, size, is_executable)
+    }
+
     /// Adds a file whose hash is known. It is read in [`finish`](Self::finish), and only if the
     /// destination does not have it.
     pub fn add_hashed(
@@ -216,7 +227,10 @@ impl<'a> TreeWriter<'a> {
                 Err(changed_while_stored(path))
             };
         }
+        self.pack(path, file, size)
+    }
 
+    fn pack(&mut self, path: &Path, file: impl Read, size: u64) -> Result<(Digest, u64), Error> {
         let start = self.open_pack.len();
         self.open_pack.reserve(size as usize);
         let read = file.take(size).read_to_end(&mut self.open_pack);

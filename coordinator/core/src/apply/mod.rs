@@ -194,6 +194,7 @@ impl State {
                 *units += returned.len() as u32;
                 self.on_returned(entry, worker, incarnation, returned, out)
             }
+            Command::Checkpointed { fence } => self.on_checkpointed(fence),
             Command::Archived { namespace, runs } => self.on_archived(&namespace, &runs),
             Command::Drain { worker, enabled } => self.on_drain(worker, enabled, out),
             Command::RemoveWorker { worker } => self.on_remove_worker(entry, worker, units, out),

@@ -31,6 +31,15 @@ impl State {
         Reply::Done
     }
 
+    pub(super) fn on_checkpointed(&mut self, fence: Fence) -> Reply {
+        let Some(lease) = self.leases.get(fence) else {
+            return Reply::Dropped;
+        };
+        let run = self.runs.get_mut(lease.slot);
+        run.nodes.get_mut(lease.node).has_checkpoint = true;
+        Reply::Done
+    }
+
     /// Records the outcome if its fence is the latest of a trial without an outcome, and was granted
     /// to this worker. An outcome that is recorded already is acknowledged again.
     fn on_outcome(

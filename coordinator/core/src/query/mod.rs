@@ -36,6 +36,6 @@ pub use running::RunningTrials;
 pub use totals::{ArchiveBacklog, StateTotals};
 pub use wait_reasons::{UnschedulableReason, WaitReason, unschedulable_steps, wait_reasons};
 pub use waits::ChildRequest;
-pub use worker::{LeaseView, WorkerView};
+pub use worker::{LeaseView, LeasedStep, WorkerView};
 
 pub use crate::placement::quota::{Allocation, QuotaResource, QuotaUsage};

@@ -69,6 +69,8 @@ impl State {
             preceding_steps,
             reuse,
             has_namespaces: !self.namespaces().has_only_default(),
+            // The record of an earlier generation does not say whether it saved one.
+            may_have_checkpoint: node.has_checkpoint || run.earlier_attempts(row) > 0,
             project,
             in_place_snapshot: context.in_place_snapshot,
         })

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::ids::{
-    Fence, Incarnation, NodeNo, RunNo, SectionNo, Session, WorkerId, WorkerNo,
+    Fence, Incarnation, NodeNo, RunId, RunNo, SectionNo, Session, WorkerId, WorkerNo,
 };
 use dagmar_common::namespace::{Namespace, NamespaceSet};
 use dagmar_common::record::NodeStatus;
@@ -60,6 +60,14 @@ pub struct LeaseView {
     pub is_cancelled: bool,
     /// Whether the trial runs in isolation, because its workers were lost repeatedly.
     pub is_isolated: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct LeasedStep {
+    pub run: RunId,
+    /// A dot path.
+    pub path: String,
+    pub has_checkpoint: bool,
 }
 
 impl State {
@@ -187,6 +195,17 @@ impl State {
     pub fn run_of_lease(&self, fence: Fence) -> Option<RunView<'_>> {
         let lease = self.leases.get(fence)?;
         self.run(self.runs.get(lease.slot).number)
+    }
+
+    /// The step to which a lease belongs, whichever worker has it.
+    pub fn step_of_lease(&self, fence: Fence) -> Option<LeasedStep> {
+        let lease = self.leases.get(fence)?;
+        let run = self.runs.get(lease.slot);
+        Some(LeasedStep {
+            run: run.id.clone(),
+            path: run.path(lease.node),
+            has_checkpoint: run.nodes.get(lease.node).has_checkpoint,
+        })
     }
 
     /// Whether a worker may report on some lease in the namespace.

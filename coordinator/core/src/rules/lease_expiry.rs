@@ -102,7 +102,7 @@ impl RunTurn<'_> {
         let row = lease.node;
         let task = self.task(row);
         let guarantees = task.map(|task| task.guarantees).unwrap_or_default();
-        let has_checkpoints = task.is_some_and(|task| !task.keep.is_empty());
+        let has_checkpoints = self.run.nodes.get(row).has_checkpoint;
         let limit = self.ruleset.crash_limit
             * if has_checkpoints {
                 CHECKPOINT_CRASH_FACTOR

@@ -16,6 +16,8 @@ pub(crate) struct NodeRow {
     pub failed_attempts: u8,
     /// Losses that count towards the crash limit, since its last failed attempt.
     pub crashes: u8,
+    /// Whether one of its attempts has saved a checkpoint.
+    pub has_checkpoint: bool,
     pub flags: NodeFlags,
     pub end_reason: EndReason,
     /// Incoming edges that have ended.
@@ -130,6 +132,7 @@ impl NodeRow {
             status: NodeStatus::Waiting,
             failed_attempts: 0,
             crashes: 0,
+            has_checkpoint: false,
             flags: NodeFlags::default(),
             end_reason: EndReason::Normal,
             ended_edges: 0,

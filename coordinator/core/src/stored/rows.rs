@@ -129,6 +129,7 @@ fields!(NodeRow {
     status,
     failed_attempts,
     crashes,
+    has_checkpoint,
     flags,
     end_reason,
     ended_edges,

@@ -97,6 +97,7 @@ fn batch_with_all_commands() -> CommandBatch {
         let grants = Grants::new(Role::Operator, &NamespaceSet::single(named("ml")));
         commands.push(Command::Continue.on_behalf_of(&Authorization { principal, grants }));
     }
+    commands.push(Command::Checkpointed { fence: Fence(9) });
 
     CommandBatch {
         term: Term(3),

@@ -6,6 +6,7 @@ use dagmar_common::record::RunStatus;
 
 use super::builder::{graph, task};
 use super::harness::Harness;
+use crate::command::Command;
 
 /// Runs a crashing step next to an innocent one until both end; returns the number of crashes.
 fn count_crashes(harness: &mut Harness, crash: impl Fn(&mut Harness)) -> u8 {
@@ -55,9 +56,9 @@ fn only_the_trial_that_crashes_its_worker_fails() {
 #[test]
 fn a_trial_with_checkpoints_survives_many_lost_workers() {
     let mut harness = Harness::new(1);
-    let mut graph = graph(&[task("long")]);
-    graph.tasks[0].keep.push("ckpt/".to_owned());
-    let run = harness.submit(&graph, &[]);
+    let run = harness.submit(&graph(&[task("long")]), &[]);
+    let fence = harness.fence("long");
+    harness.apply(vec![Command::Checkpointed { fence }]);
     for _ in 0..19 * CRASH_LIMIT {
         harness.restart_worker_with(1, |_| LeaseState::Running);
     }
@@ -112,4 +113,19 @@ fn an_isolated_trial_shares_its_worker_with_no_other() {
     assert_eq!(harness.running_paths(), ["kills"]);
     harness.succeed("kills", &[]);
     assert_eq!(harness.running_paths().len(), 2);
+}
+
+#[test]
+fn only_a_step_that_saved_a_checkpoint_under_its_lease_looks_for_one() {
+    let mut harness = Harness::new(2);
+    harness.submit(&graph(&[task("saves"), task("late")]), &[]);
+    let late = harness.fence("late");
+    let fence = harness.fence("saves");
+    harness.apply(vec![Command::Checkpointed { fence }]);
+    harness.restart_worker(2);
+    harness.apply(vec![Command::Checkpointed { fence: late }]);
+    harness.restart_worker(2);
+
+    assert!(harness.running[&harness.fence("saves")].may_have_checkpoint);
+    assert!(!harness.running[&harness.fence("late")].may_have_checkpoint);
 }

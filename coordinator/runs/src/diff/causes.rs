@@ -518,7 +518,9 @@ impl<'a> Search<'a> {
                 Doubt::ModifiedInput(path)
                 | Doubt::ChangedWhileRunning(path)
                 | Doubt::ReadSpecialFile(path) => path.to_string(),
-                Doubt::UnrestorableWrite(_) | Doubt::NotTraced(_) => continue,
+                Doubt::UnrestorableWrite(_) | Doubt::NotTraced(_) | Doubt::RestoredCheckpoint => {
+                    continue;
+                }
             };
             self.causes.note(
                 candidate,

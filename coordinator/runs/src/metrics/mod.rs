@@ -144,7 +144,7 @@ fn selected_sources<'a>(
     }
 
     if request.all_attempts {
-        sources
+        sources.into_iter().map(MetricSource::alone).collect()
     } else {
         Vec::from_iter(sources.pop())
     }

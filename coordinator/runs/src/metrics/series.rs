@@ -19,7 +19,8 @@ pub(super) struct Series {
 impl Series {
     pub fn set_last(&mut self, json: &str, count: u64) {
         json.clone_into(&mut self.last_json);
-        self.count = count;
+        // A summary does not count the values of the attempts that it continues.
+        self.count = self.count.max(count);
     }
 
     /// Adds a point. Unless `max_points` is 0, no more than twice as many are held.

@@ -117,16 +117,13 @@ impl<'a> ProjectFiles<'a> {
         let mut wanted = BTreeMap::<PathBuf, EntryKind>::new();
         let mut snapshots = recording.snapshots();
         for step in recording.tasks()? {
-            if let Some(trace) = &step.trace
-                && let Some(task) = recording.graph.task_at(&step.node.path)
-            {
-                let is_checkpoint = step.matcher(&task.keep);
+            if let Some(trace) = &step.trace {
                 let stored = self.load_tree(trace.input_files)?;
                 let root = recording.snapshot_of(&step.node);
                 let own_snapshot = snapshots.get(root)?.unwrap_or_default();
 
                 for (path, kind) in trace.inputs.iter().flat_map(found_entries) {
-                    if !is_plain_path(&path) || written.contains(&*path) || is_checkpoint(&path) {
+                    if !is_plain_path(&path) || written.contains(&*path) {
                         continue;
                     }
                     let Some(kind) = kind else {

@@ -270,7 +270,8 @@ impl<'a> StepReview<'a> {
             .used_values
             .entry(wildcard_path(&step.path))
             .or_default();
-        used.sees_all |= trace.is_none();
+        used.sees_all |=
+            trace.is_none_or(|trace| trace.doubts.contains(&Doubt::RestoredCheckpoint));
         for part in trace.iter().flat_map(|trace| trace.key.parts.keys()) {
             match part {
                 KeyPart::Value(name) => {

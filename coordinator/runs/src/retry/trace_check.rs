@@ -246,7 +246,7 @@ impl InputCheck<'_> {
     }
 
     /// Whether a path is in no version of the project, so that the step got it in another way, for
-    /// example as an artifact or a checkpoint.
+    /// example as an artifact.
     fn is_beside_snapshots(&self, path: &TracedPath) -> bool {
         let lacks = |snapshot: &Tree| state_in(snapshot, path.as_path()) == FileState::Absent;
         self.files.snapshot_for(path).is_some_and(lacks) && self.attempt.snapshot.is_some_and(lacks)

@@ -1,8 +1,9 @@
 //! Cache entries and checkpoints are written only under a lease.
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Fence, RunId};
+use dagmar_common::ids::Fence;
 use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::query::LeasedStep;
 use tokio::time::timeout;
 
 use super::BlobGrpc;
@@ -10,8 +11,12 @@ use crate::auth::caller::Caller;
 use crate::raft::handle::LEADER_TIMEOUT;
 
 impl BlobGrpc {
-    /// The run of this namespace in which the caller holds the lease.
-    pub(super) async fn leased_run(&self, caller: Caller, fence: Fence) -> Result<RunId, Error> {
+    /// The step of this namespace for which the caller holds the lease.
+    pub(super) async fn leased_step(
+        &self,
+        caller: Caller,
+        fence: Fence,
+    ) -> Result<LeasedStep, Error> {
         let not_held = || {
             Error::new(
                 Code::Usage,
@@ -21,7 +26,7 @@ impl BlobGrpc {
         let driver = self.driver.as_ref().ok_or_else(not_held)?;
         let namespace = driver.namespace().clone();
 
-        let find_run = move |state: &State| {
+        let find_step = move |state: &State| {
             let run = match caller {
                 // The local token does not say which worker calls.
                 Caller::Local => state.run_of_lease(fence)?,
@@ -30,11 +35,14 @@ impl BlobGrpc {
                     state.run_leased_to(state.worker_no(worker)?, fence)?
                 }
             };
-            (*run.namespace() == namespace).then(|| run.run_id().clone())
+            if *run.namespace() != namespace {
+                return None;
+            }
+            state.step_of_lease(fence)
         };
 
         let no_leader = |_| Error::new(Code::Unreachable, "the cluster has no leader");
-        let found = timeout(LEADER_TIMEOUT, driver.cluster().read_async(find_run)).await;
+        let found = timeout(LEADER_TIMEOUT, driver.cluster().read_async(find_step)).await;
         found.map_err(no_leader)??.ok_or_else(not_held)
     }
 }

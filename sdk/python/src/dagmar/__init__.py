@@ -64,7 +64,7 @@ if TYPE_CHECKING:
         pickled,
     )
     from dagmar.errors import Cancelled, Error, PipelineError
-    from dagmar.files import Dir, File, scratch
+    from dagmar.files import Dir, File, checkpoint_dir, scratch
 
 #: Lazily imported names, by module.
 _LAZY_EXPORTS = {
@@ -84,7 +84,7 @@ _LAZY_EXPORTS = {
     ],
     "authoring.scripts": ["notebook", "shell"],
     "authoring.waits": ["run_pipeline", "wait"],
-    "files": ["Dir", "File", "scratch"],
+    "files": ["Dir", "File", "checkpoint_dir", "scratch"],
     "errors": ["Cancelled", "Error", "PipelineError"],
     "compat.jobs": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
     "compat.pipeline": ["Pipeline"],
@@ -156,6 +156,7 @@ __all__ = [
     "approval",
     "backfill",
     "catch",
+    "checkpoint_dir",
     "cond",
     "deploy",
     "directory",

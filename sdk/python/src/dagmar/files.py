@@ -9,6 +9,7 @@ from pathlib import Path, PosixPath
 from typing import Any
 
 from dagmar.runtime import attempt
+from dagmar.runtime.plain_calls import PlainCall
 from dagmar.runtime.values import Encoder, Link
 
 
@@ -106,6 +107,19 @@ def scratch(name: str | os.PathLike[str] = "") -> Path:
         raise ValueError(f"`dg.scratch` takes a name inside of its directory, not `{name}`")
     path = Path(root, name)
     path.parent.mkdir(parents=True, exist_ok=True)
+    return path
+
+
+def checkpoint_dir() -> Path:
+    """Returns the directory that is saved for the next attempt of this step or item.
+
+    It is empty in the first attempt, and discarded when the step succeeds. Outside of a step, it is
+    a temporary directory, and each call of a task function gets a new one.
+    """
+    if directory := attempt.checkpoint_directory():
+        return Path(directory)
+    path = Path(_temporary_directory(), f".checkpoint-{PlainCall.current_name()}")
+    path.mkdir(exist_ok=True)
     return path
 
 

@@ -88,9 +88,8 @@ fn an_exported_attempt_gets_the_checkpoint_of_the_previous_one() {
         "
 steps:
   a:
-    command: mkdir -p ck; echo >> ck/state; test $(wc -l < ck/state) = 3
+    command: cd $DAGMAR_CHECKPOINT; echo >> state; test $(wc -l < state) = 3
     retry: 3
-    keep: [ck/]
 ",
     );
     export(&project);

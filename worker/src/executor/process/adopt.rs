@@ -45,10 +45,31 @@ impl TrialRunner {
             mark.map(|mark| SupervisorClient::connect(mark, cpu_millis, &config.on_disconnect));
         let runner = match adoptable {
             Some(Ok(adoptable)) => adopt(config, logs, leftovers, adoptable, stages, report)?,
-            _ => TrialRunner::with_logs(logs, config, cpu_millis, report)?,
+            _ => {
+                // The new runner replaces the journal, and reports it if that cannot be read.
+                let starts = journal::read(&config.root.join(journal::FILE)).unwrap_or_default();
+                let runner = TrialRunner::with_logs(logs, config, cpu_millis, report)?;
+                runner.salvage_checkpoints(&starts, stages);
+                runner
+            }
         };
         stages.remove_stale(|fence| runner.adopted.contains_key(&fence));
         Ok(runner)
+    }
+
+    /// Saves the checkpoints of the trials that ended with an earlier daemon.
+    fn salvage_checkpoints(&self, starts: &BTreeMap<Fence, JournalEntry>, stages: &Stages) {
+        // After a power failure, files can be incomplete although they were renamed.
+        if !self.follows_crash {
+            return;
+        }
+        for (fence, trial) in &self.leftovers {
+            if trial.outcome.is_none()
+                && let Some(entry) = starts.get(fence)
+            {
+                stages.salvage_checkpoint(&entry.start);
+            }
+        }
     }
 
     /// Takes the adopted trials, whose ends have not been reported yet. The cause says why a trial
@@ -191,6 +212,7 @@ fn adopt_trial(
     let started_at = trial.process.as_ref().map(wall_start_time);
     let pid = trial.process.map(|process| process.pid);
     let mut restored = restore_running(config, fence, entry, pid, output, workspace);
+    restored.continue_metrics();
     if let Some(at) = started_at {
         restored.set_started(at, config.limits.is_some());
     }

@@ -315,6 +315,9 @@ impl Recorder<'_> {
             ..Trace::default()
         };
         self.protect_secrets(&mut trace, secret_files, last_shared);
+        if self.attempt.checkpoint.origin().is_some() {
+            trace.doubts.insert(0, Doubt::RestoredCheckpoint);
+        }
         trace.code = self.code(&trace.inputs, observed.called);
         trace
     }

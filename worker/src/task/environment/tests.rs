@@ -424,6 +424,7 @@ fn reserved_variables_are_never_inherited() {
         // These are added with the attempt's scratch directory.
         let of_attempt = [
             "DAGMAR_SCRATCH",
+            "DAGMAR_CHECKPOINT",
             "DAGMAR_DATA_SOCKET",
             "DAGMAR_DATA_TOKEN",
             "DAGMAR_SNAPSHOT",

@@ -431,13 +431,6 @@ pub const TASK: Keys = Keys {
         .default("`false`")
         .guide("guides/retries"),
         key(
-            "keep",
-            List(&Text),
-            "Checkpoints: files and directories that are saved while the step runs and restored \
-             for its next attempt, such as `[ckpt/]`.",
-        )
-        .guide("guides/checkpoints"),
-        key(
             "cache",
             Either(&[Boolean, Mapping(&CACHE)]),
             "Reuse the result of an earlier run if the step's definition, its values and the files \

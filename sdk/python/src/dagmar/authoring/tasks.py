@@ -20,6 +20,7 @@ from dagmar.authoring.options import (
 )
 from dagmar.errors import PipelineError
 from dagmar.runtime import tracing
+from dagmar.runtime.plain_calls import PlainCall
 
 R = TypeVar("R")
 
@@ -134,7 +135,8 @@ class TaskFunction(Decorated, Generic[P, R]):
         builder = BUILDER.get()
         result: R
         if builder is None:
-            result = self._plain()(*arguments[0], **arguments[1])
+            with PlainCall():
+                result = self._plain()(*arguments[0], **arguments[1])
         else:
             result = self._add_steps(builder, arguments)
         return result

@@ -51,6 +51,11 @@ def scratch_directory() -> str:
     return os.environ.get("DAGMAR_SCRATCH", "")
 
 
+def checkpoint_directory() -> str:
+    """Empty outside of a step."""
+    return os.environ.get("DAGMAR_CHECKPOINT", "")
+
+
 def private_directory(name: str) -> str:
     """A directory for files that the worker reads when the step ends."""
     # Every item of a map calls this, and `os.path.join` is slow.

@@ -124,8 +124,8 @@ def as_parameters(fields: dict[str, Any], target: str) -> list[str]:
 
 def _warn_about_private_paths(name: str, value: Any, line: str) -> None:
     if type(value) is str:
-        scratch = attempt.scratch_directory()
-        paths = [value] if scratch and value.startswith(scratch) and "\0" not in value else []
+        own = tuple(filter(None, (attempt.scratch_directory(), attempt.checkpoint_directory())))
+        paths = [value] if value.startswith(own) and "\0" not in value else []
     else:
         paths = list(plain_paths(value)) if values.OBJECT_KEY in line else []
     if path := next(filter(_is_private, paths), None):
@@ -136,11 +136,13 @@ def _warn_about_private_paths(name: str, value: Any, line: str) -> None:
 
 
 def _is_private(path: str) -> bool:
-    """Whether a path is in the scratch directory, or was written in a copy of the project."""
+    """Whether a path is in a directory of the attempt, or was written in a copy of the project."""
     from dagmar.runtime import staging
 
     if not os.path.exists(path):
         return False
+    if (checkpoint := attempt.checkpoint_directory()) and staging.is_inside(path, checkpoint):
+        return True
     is_in_copy = b"DAGMAR_SNAPSHOT" not in ENVIRONMENT
     is_in_copy = is_in_copy and staging.is_inside(os.path.realpath(path), os.getcwd())
     # The clock of files lags behind by up to one tick.

@@ -18,7 +18,13 @@ _PROGRAM_EVENTS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn")
 _NAME_BYTES_MAX = 1024
 
 #: The variables with the paths of an attempt's own files.
-_OWN_VARIABLES = ("DAGMAR_LISTS", "DAGMAR_OUTPUT", "DAGMAR_PARAMETERS", "DAGMAR_SCRATCH")
+_OWN_VARIABLES = (
+    "DAGMAR_CHECKPOINT",
+    "DAGMAR_LISTS",
+    "DAGMAR_OUTPUT",
+    "DAGMAR_PARAMETERS",
+    "DAGMAR_SCRATCH",
+)
 
 #: The tracer remembers these names for all later items of a resident process.
 _ANNOUNCED: set[str] = set()

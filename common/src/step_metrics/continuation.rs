@@ -1,0 +1,91 @@
+//! Series that span several attempts, because each has restored the checkpoint of the one before.
+
+use std::collections::BTreeMap;
+
+use super::{MetricRecord, ReadAttemptLog, for_each_line};
+use crate::ids::Fence;
+use crate::limits::METRIC_NAMES_MAX;
+use crate::record::AttemptRecord;
+
+const LINE_PREFIX: &str = "continues\t";
+
+/// The first line of the metrics of an attempt that continues those since the lease `origin`.
+pub fn continuation_line(origin: Fence) -> String {
+    format!("{LINE_PREFIX}{origin}\n")
+}
+
+/// The lowest `step` of each metric in some attempts.
+#[derive(Clone, Default)]
+pub(super) struct FirstSteps(BTreeMap<String, i64>);
+
+/// An earlier attempt, and the steps from which later attempts have done its work again.
+pub(super) struct ContinuedAttempt<'a> {
+    pub attempt: &'a AttemptRecord,
+    pub redone: FirstSteps,
+}
+
+impl FirstSteps {
+    pub fn covers(&self, name: &str, step: Option<i64>) -> bool {
+        match (step, self.0.get(name)) {
+            (Some(step), Some(first)) => step >= *first,
+            _ => false,
+        }
+    }
+
+    /// Adds the steps of an attempt, and returns the origin that its log names.
+    fn add_attempt(
+        &mut self,
+        attempt: &AttemptRecord,
+        read_log: &ReadAttemptLog<'_>,
+    ) -> Option<Fence> {
+        let mut origin = None;
+        // The caller reads the log again for its values, and gets the error then.
+        let _ = for_each_line(attempt, read_log, &mut |line| {
+            if let Some(fence) = line.strip_prefix(LINE_PREFIX) {
+                origin = fence.parse().ok().map(Fence);
+            } else if let Some(record) = MetricRecord::parse(line) {
+                self.add_record(&record);
+            }
+        });
+        origin
+    }
+
+    fn add_record(&mut self, record: &MetricRecord<'_>) {
+        let Some(step) = record.step else { return };
+        for (name, _) in &record.values {
+            if let Some(first) = self.0.get_mut(name.as_ref()) {
+                *first = step.min(*first);
+            } else if self.0.len() < METRIC_NAMES_MAX {
+                self.0.insert(name.to_string(), step);
+            }
+        }
+    }
+}
+
+/// Those of the `earlier` attempts that `latest` continues, oldest first.
+pub(super) fn continued_attempts<'a>(
+    latest: &AttemptRecord,
+    earlier: &'a [AttemptRecord],
+    read_log: &ReadAttemptLog<'_>,
+) -> Vec<ContinuedAttempt<'a>> {
+    let mut continued = Vec::new();
+    if earlier.is_empty() {
+        return continued;
+    }
+    let mut redone = FirstSteps::default();
+    let Some(origin) = redone.add_attempt(latest, read_log) else {
+        return continued;
+    };
+
+    for attempt in earlier.iter().rev() {
+        if attempt.log.is_some_and(|log| log.fence >= origin) {
+            continued.push(ContinuedAttempt {
+                attempt,
+                redone: redone.clone(),
+            });
+            redone.add_attempt(attempt, read_log);
+        }
+    }
+    continued.reverse();
+    continued
+}

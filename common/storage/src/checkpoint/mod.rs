@@ -1,0 +1,298 @@
+//! Stored checkpoints: which one is current for a step, and how the others are freed (decision 0111).
+//!
+//! A checkpoint is a tree whose blobs belong to one step: each file ends with the step's
+//! [`CheckpointSlot::tag`], and each path starts with it. No artifact shares such a blob, so it can
+//! be deleted without a search for references.
+//!
+//! A marker commits a checkpoint. Markers are never overwritten, and the highest version counts, so
+//! coordinators need no lock and a late writer cannot undo anything.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::SystemTime;
+
+use dagmar_common::data::FileLocation;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, Fence, RunId};
+
+use crate::markers::MarkerDir;
+use crate::references::References;
+use crate::{BlobSource, BlobStore, tree};
+
+/// Holds markers named `RUN-STEP/FENCE-SEQUENCE-ROOT`, with hashes for the run and the step.
+pub const MARKERS_DIR: &str = "checkpoints";
+
+/// A store with blobs and markers.
+pub trait CheckpointStore: BlobSource {
+    /// The markers at any depth of a directory, relative to it.
+    fn list_markers(&self, directory: &str) -> Result<Vec<String>, Error>;
+
+    fn add_marker(&self, name: &str) -> Result<(), Error>;
+
+    fn remove_marker(&self, name: &str) -> Result<(), Error>;
+
+    fn free_blobs(&self, blobs: &[Digest]) -> Result<(), Error>;
+}
+
+/// The step or item of a run to which checkpoints belong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CheckpointSlot {
+    /// See [`run_hash`].
+    pub run: Digest,
+    /// The hash of the dot path.
+    pub step: Digest,
+}
+
+/// Orders the checkpoints of a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CheckpointVersion {
+    pub fence: Fence,
+    /// Grows during a lease.
+    pub sequence: u64,
+}
+
+impl CheckpointVersion {
+    /// A version that is ordered by the wall clock, and below those of all leases.
+    pub fn outside_of_leases() -> CheckpointVersion {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        CheckpointVersion {
+            fence: Fence(0),
+            sequence: now.as_micros() as u64,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CheckpointMarker {
+    pub slot: CheckpointSlot,
+    pub version: CheckpointVersion,
+    pub root: Digest,
+}
+
+/// The blobs of one checkpoint.
+#[derive(Default)]
+struct Blobs {
+    /// With their sizes.
+    contents: BTreeMap<Digest, u64>,
+    listing: BTreeSet<Digest>,
+}
+
+/// Stands for a run in the names of markers.
+pub fn run_hash(run: &RunId) -> Digest {
+    Digest::of(run.as_str().as_bytes())
+}
+
+impl CheckpointSlot {
+    pub fn new(run: &RunId, path: &str) -> CheckpointSlot {
+        CheckpointSlot {
+            run: run_hash(run),
+            step: Digest::of(path.as_bytes()),
+        }
+    }
+
+    /// The last bytes of each stored file.
+    pub fn tag(&self) -> Digest {
+        Digest::of(&[self.run.0, self.step.0].concat())
+    }
+
+    /// The only entry at the top of a stored tree.
+    pub fn top_directory(&self) -> String {
+        format!("checkpoint-{:.32}", self.tag())
+    }
+
+    pub fn marker_directory(&self) -> String {
+        format!("{MARKERS_DIR}/{}-{}", self.run, self.step)
+    }
+
+    /// The root of the checkpoint from which the next attempt continues.
+    pub fn current(&self, store: &dyn CheckpointStore) -> Result<Option<Digest>, Error> {
+        Ok(self.markers(store)?.pop().map(|marker| marker.root))
+    }
+
+    /// Commits a checkpoint whose blobs are stored, and frees all but the one with the highest
+    /// version. Without a `root`, discards the checkpoints up to this version.
+    pub fn replace(
+        &self,
+        store: &dyn CheckpointStore,
+        version: CheckpointVersion,
+        root: Option<Digest>,
+    ) -> Result<(), Error> {
+        if let Some(root) = root {
+            // A tree that cannot be restored must not displace one that can.
+            self.blobs_of(store, root)?;
+            let marker = CheckpointMarker {
+                slot: *self,
+                version,
+                root,
+            };
+            store.add_marker(&marker.name())?;
+        }
+
+        let mut superseded = self.markers(store)?;
+        let current = superseded.pop_if(|newest| root.is_some() || newest.version > version);
+        // Oldest first, so that an interruption never makes an older checkpoint current.
+        for marker in superseded {
+            store.remove_marker(&marker.name())?;
+            if let Err(error) = self.free(store, marker.root, current) {
+                tracing::warn!("leaving an old checkpoint to garbage collection: {error}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Oldest first.
+    fn markers(&self, store: &dyn CheckpointStore) -> Result<Vec<CheckpointMarker>, Error> {
+        let names = store.list_markers(&self.marker_directory())?;
+        let mut markers: Vec<_> = names
+            .iter()
+            .filter_map(|name| CheckpointMarker::parse_in(*self, name))
+            .collect();
+        markers.sort_unstable();
+        Ok(markers)
+    }
+
+    /// Deletes the blobs of a checkpoint that the `current` one does not need.
+    fn free(
+        &self,
+        store: &dyn CheckpointStore,
+        root: Digest,
+        current: Option<CheckpointMarker>,
+    ) -> Result<(), Error> {
+        let old = self.blobs_of(store, root)?;
+        let needed = match current {
+            Some(current) => self.blobs_of(store, current.root)?,
+            None => Blobs::default(),
+        };
+
+        let mut unused = Vec::from_iter(old.listing.difference(&needed.listing).copied());
+        for (blob, size) in old.contents {
+            // A forged listing could name any blob of the namespace.
+            if !needed.contents.contains_key(&blob) && self.owns(store, blob, size) {
+                unused.push(blob);
+            }
+        }
+        store.free_blobs(&unused)
+    }
+
+    fn owns(&self, store: &dyn BlobSource, blob: Digest, size: u64) -> bool {
+        let tag = self.tag().0;
+        let start = size.saturating_sub(tag.len() as u64);
+        store
+            .read_part(blob, start..size)
+            .is_ok_and(|end| end == tag)
+    }
+
+    /// Fails unless the tree is a checkpoint of this slot.
+    fn blobs_of(&self, store: &dyn BlobSource, root: Digest) -> Result<Blobs, Error> {
+        let top = self.top_directory();
+        let mut blobs = Blobs::default();
+        let mut is_empty = true;
+        tree::for_each_entry(store, root, Path::new(""), &mut |entry| {
+            is_empty = false;
+            if !entry.path.starts_with(&top) {
+                return Err(foreign_tree_error(root));
+            }
+            let Some(content) = entry.content() else {
+                return Ok(());
+            };
+            match &content.location {
+                FileLocation::Blob => blobs.contents.insert(content.hash, content.size),
+                FileLocation::Packed { pack, .. } => {
+                    blobs.contents.insert(pack.blob, pack.size.into())
+                }
+                FileLocation::Bucket(_) | FileLocation::Unstored => {
+                    return Err(foreign_tree_error(root));
+                }
+            };
+            Ok(())
+        })?;
+        if is_empty {
+            return Err(foreign_tree_error(root));
+        }
+
+        let leaves = tree::visit_node(store, root, &mut |_| {})?;
+        blobs.listing.extend(leaves);
+        blobs.listing.insert(root);
+        Ok(blobs)
+    }
+}
+
+/// Follows the checkpoints of all runs except the `removed` ones.
+pub fn follow(
+    markers: &[CheckpointMarker],
+    removed: &BTreeSet<RunId>,
+    references: &mut References<'_>,
+) -> Result<(), Error> {
+    let removed: BTreeSet<Digest> = removed.iter().map(run_hash).collect();
+    for marker in markers {
+        if !removed.contains(&marker.slot.run) {
+            references.tree(marker.root)?;
+        }
+    }
+    Ok(())
+}
+
+pub fn foreign_tree_error(root: Digest) -> Error {
+    let message = format!("the tree {root} is not a checkpoint of this step");
+    Error::new(Code::BadProject, message)
+}
+
+impl CheckpointMarker {
+    /// Parses the names in [`MARKERS_DIR`]. The markers of a slot are returned oldest first.
+    pub fn parse_all(names: &[String]) -> Vec<CheckpointMarker> {
+        let mut markers: Vec<_> = names.iter().filter_map(|name| Self::parse(name)).collect();
+        markers.sort_unstable();
+        markers
+    }
+
+    fn parse(name: &str) -> Option<CheckpointMarker> {
+        let (directory, file) = name.split_once('/')?;
+        let (run, step) = directory.split_once('-')?;
+        let slot = CheckpointSlot {
+            run: Digest::from_hex(run)?,
+            step: Digest::from_hex(step)?,
+        };
+        CheckpointMarker::parse_in(slot, file)
+    }
+
+    fn parse_in(slot: CheckpointSlot, file: &str) -> Option<CheckpointMarker> {
+        let mut fields = file.splitn(3, '-');
+        let version = CheckpointVersion {
+            fence: Fence(fields.next()?.parse().ok()?),
+            sequence: fields.next()?.parse().ok()?,
+        };
+        Some(CheckpointMarker {
+            slot,
+            version,
+            root: Digest::from_hex(fields.next()?)?,
+        })
+    }
+
+    pub fn name(&self) -> String {
+        let directory = self.slot.marker_directory();
+        let CheckpointVersion { fence, sequence } = self.version;
+        format!("{directory}/{fence}-{sequence}-{}", self.root)
+    }
+}
+
+/// The markers are beside the blobs.
+impl CheckpointStore for BlobStore {
+    fn list_markers(&self, directory: &str) -> Result<Vec<String>, Error> {
+        MarkerDir::next_to(self.root()).list(directory)
+    }
+
+    fn add_marker(&self, name: &str) -> Result<(), Error> {
+        MarkerDir::next_to(self.root()).add(name)
+    }
+
+    fn remove_marker(&self, name: &str) -> Result<(), Error> {
+        MarkerDir::next_to(self.root()).remove(name)
+    }
+
+    fn free_blobs(&self, blobs: &[Digest]) -> Result<(), Error> {
+        self.remove(blobs)
+    }
+}

@@ -1,0 +1,69 @@
+//! Markers in a directory: empty files whose names are their content, as in an object store.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::error::Error;
+use walkdir::WalkDir;
+
+use crate::files;
+
+pub struct MarkerDir {
+    root: PathBuf,
+}
+
+impl MarkerDir {
+    /// The markers that belong to the blob store in `blobs`.
+    pub fn next_to(blobs: &Path) -> MarkerDir {
+        MarkerDir {
+            root: blobs.parent().unwrap_or(blobs).to_owned(),
+        }
+    }
+
+    pub fn has_directory(&self, directory: &str) -> bool {
+        self.root.join(directory).exists()
+    }
+
+    /// The markers at any depth of a directory, relative to it.
+    pub fn list(&self, directory: &str) -> Result<Vec<String>, Error> {
+        let directory = self.root.join(directory);
+        let mut names = Vec::new();
+        for entry in WalkDir::new(&directory) {
+            let entry = match entry {
+                Ok(entry) => entry,
+                Err(error) if is_not_found(&error) => continue,
+                Err(error) => return Err(files::walk_error(&directory, error)),
+            };
+            if entry.file_type().is_file()
+                && let Ok(name) = entry.path().strip_prefix(&directory)
+            {
+                names.push(name.to_string_lossy().into_owned());
+            }
+        }
+        Ok(names)
+    }
+
+    /// Returns when the marker is durable.
+    pub fn add(&self, name: &str) -> Result<(), Error> {
+        let path = self.root.join(name);
+        files::create_dir_all(path.parent().unwrap_or(&self.root))?;
+        files::replace_durably(&path, &[])
+    }
+
+    /// Also removes its directory, if that becomes empty.
+    pub fn remove(&self, name: &str) -> Result<(), Error> {
+        let path = self.root.join(name);
+        files::remove_if_exists(&path)?;
+        if let Some(directory) = path.parent() {
+            let _ = fs::remove_dir(directory);
+        }
+        Ok(())
+    }
+}
+
+fn is_not_found(error: &walkdir::Error) -> bool {
+    error
+        .io_error()
+        .is_some_and(|cause| cause.kind() == ErrorKind::NotFound)
+}

@@ -1,0 +1,31 @@
+//! The checkpoints that the runs of a directory have saved.
+
+use std::collections::BTreeSet;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_storage::checkpoint::{CheckpointMarker, MARKERS_DIR, run_hash};
+use dagmar_storage::markers::MarkerDir;
+
+use crate::Project;
+
+/// The checkpoints of each step are listed oldest first.
+pub fn list(project: &Project) -> Result<Vec<CheckpointMarker>, Error> {
+    let names = MarkerDir::next_to(&project.catalog()).list(MARKERS_DIR)?;
+    Ok(CheckpointMarker::parse_all(&names))
+}
+
+/// Removes the markers of these runs, but not their blobs.
+pub fn forget<'a>(
+    project: &Project,
+    runs: impl IntoIterator<Item = &'a RunId>,
+) -> Result<(), Error> {
+    let runs: BTreeSet<Digest> = runs.into_iter().map(run_hash).collect();
+    let directory = MarkerDir::next_to(&project.catalog());
+    for marker in list(project)? {
+        if runs.contains(&marker.slot.run) {
+            directory.remove(&marker.name())?;
+        }
+    }
+    Ok(())
+}

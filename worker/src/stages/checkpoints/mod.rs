@@ -1,0 +1,326 @@
+//! Checkpoints: when `$DAGMAR_CHECKPOINT` is restored, saved and discarded (decision 0111).
+
+mod directory;
+mod snapshot;
+mod stored_form;
+#[cfg(test)]
+mod tests;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+use std::{io, thread};
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
+use dagmar_storage::checkpoint::{CheckpointSlot, CheckpointVersion};
+use dagmar_storage::markers::MarkerDir;
+use dagmar_storage::tree::Tree;
+use dagmar_supervisor::clock;
+use dagmar_supervisor::masks::Masks;
+use dagmar_supervisor::sync::lock;
+use tracing::warn;
+
+pub use self::directory::CheckpointDir;
+use self::snapshot::{SavedFiles, Snapshot};
+use self::stored_form::{Label, Restored};
+use super::workspaces::{Workspaces, is_staging_failure, is_transient};
+use super::{Attempt, Stages, spawn_stage_thread};
+use crate::error_text::error_text;
+
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// For a request that nobody waits for, so that it is tried only once.
+static NOT_AWAITED: AtomicBool = AtomicBool::new(false);
+
+/// What the checkpoints of all attempts share.
+#[derive(Default)]
+pub struct Checkpoints {
+    has_thread: AtomicBool,
+    /// Tells a coordinator in this process that the step with this lease has a checkpoint.
+    announce: OnceLock<Box<dyn Fn(Fence) + Send + Sync>>,
+}
+
+impl Checkpoints {
+    fn announce(&self, fence: Fence) {
+        if let Some(announce) = self.announce.get() {
+            announce(fence);
+        }
+    }
+}
+
+impl Stages {
+    /// Sets what is called when a running step has a checkpoint. It may block.
+    pub fn on_checkpoint(&self, announce: impl Fn(Fence) + Send + Sync + 'static) {
+        let checkpoints = &self.workspaces.checkpoints;
+        checkpoints.announce.get_or_init(|| Box::new(announce));
+    }
+
+    /// Saves what a trial of an interrupted process has left in its checkpoint directory.
+    pub fn salvage_checkpoint(&self, start: &StartTrial) {
+        let attempt = self.workspaces.attempts.register(start);
+        attempt.checkpoint.adopt();
+        self.workspaces.save_interrupted_checkpoint(start.fence);
+    }
+}
+
+impl Workspaces {
+    /// Whether a trial has to look for a checkpoint before it starts. This makes no request.
+    pub(super) fn may_have_checkpoint(&self, start: &StartTrial) -> bool {
+        if self.remote.is_some() {
+            return start.may_have_checkpoint;
+        }
+        MarkerDir::next_to(&self.blobs).has_directory(&slot_of(start).marker_directory())
+    }
+
+    /// Unpacks the checkpoint of an earlier attempt, or discards it if its inputs were others.
+    pub(super) fn restore_checkpoint(&self, start: &StartTrial) -> Result<(), Error> {
+        let Some(root) = self.current_checkpoint(start)? else {
+            return Ok(());
+        };
+        let attempt = self.attempts.register(start);
+        match self.unpack_checkpoint(start, root) {
+            Ok(Some(restored)) => {
+                attempt.checkpoint.set_restored(restored);
+                self.checkpoints.announce(start.fence);
+                return Ok(());
+            }
+            Ok(None) => {}
+            Err(error) if is_staging_failure(&error) => return Err(error),
+            // The last save of the previous lease has arrived in the meantime.
+            Err(_) if self.current_checkpoint(start)? != Some(root) => {
+                return self.restore_checkpoint(start);
+            }
+            Err(error) => warn!(
+                "cannot restore the checkpoint of {}; starting without it: {error}",
+                attempt.step_reference()
+            ),
+        }
+        self.replace_checkpoint(start, None, &NOT_AWAITED)
+    }
+
+    /// None if the checkpoint was made from other inputs.
+    fn unpack_checkpoint(
+        &self,
+        start: &StartTrial,
+        root: Digest,
+    ) -> Result<Option<Restored>, Error> {
+        let tree = Tree::load_root(self, root)?;
+        let label = Label::of_tree(slot_of(start), &tree, root)?;
+        if label.inputs != hash_inputs(start) {
+            return Ok(None);
+        }
+
+        let staging = self.attempts.temporary_dir()?;
+        let restored = Restored::unpack(self, &tree, label, staging)?;
+        if self.remote.is_some() {
+            let mut copies = Vec::from_iter(tree.content_blobs());
+            copies.push(root);
+            self.store()?.remove(&copies)?;
+        }
+        Ok(Some(restored))
+    }
+
+    /// Discards the checkpoint of a step that has taken its result from the cache.
+    pub(super) fn discard_unneeded_checkpoint(&self, start: &StartTrial) {
+        if self.may_have_checkpoint(start)
+            && let Err(error) = self.replace_checkpoint(start, None, &NOT_AWAITED)
+        {
+            warn!(
+                "cannot discard the checkpoint of lease {}: {error}",
+                start.fence
+            );
+        }
+    }
+
+    /// Discards the checkpoint of an attempt that has succeeded, and saves that of any other.
+    pub(super) fn finish_checkpoint(
+        &self,
+        outcome: &mut Outcome,
+        masks: Option<&Masks>,
+        is_awaited: &AtomicBool,
+    ) {
+        let Some(attempt) = self.attempts.get(outcome.fence) else {
+            return;
+        };
+        // This waits for a periodic save, and prevents further ones.
+        let Some(mut saved) = lock(&attempt.checkpoint.saved).take() else {
+            return;
+        };
+        let is_awaited = match outcome.status {
+            TrialStatus::Cancelled => &NOT_AWAITED,
+            _ => is_awaited,
+        };
+
+        let has_succeeded = outcome.status == TrialStatus::Succeeded;
+        let finished = if !has_succeeded && !attempt.checkpoint.is_empty() {
+            self.save_checkpoint(&attempt, &mut saved, is_awaited)
+        } else if attempt.checkpoint.may_be_stored() {
+            self.replace_checkpoint(&attempt.start, None, is_awaited)
+        } else {
+            Ok(())
+        };
+        let Err(error) = finished else { return };
+
+        let mut text = error_text("cannot update the checkpoint", &error);
+        if let Some(masks) = masks {
+            text = masks.mask_str(&text);
+        }
+        warn!("{}: {text}", attempt.step_reference());
+        if !has_succeeded {
+            // The last line remains the step's own error.
+            outcome.last_lines = format!("{text}\n{}", outcome.last_lines).into();
+        }
+    }
+
+    /// Saves the checkpoint of a local attempt that has ended without an outcome. On a cluster, such
+    /// an attempt may have lost its lease, and its tenant must not wait for the store.
+    pub(super) fn save_interrupted_checkpoint(&self, fence: Fence) {
+        if self.remote.is_none()
+            && let Some(attempt) = self.attempts.get(fence)
+        {
+            self.save_if_changed(&attempt);
+        }
+    }
+
+    fn save_running_checkpoints(&self) {
+        for attempt in self.attempts.all() {
+            let was_stored = attempt.checkpoint.may_be_stored();
+            self.save_if_changed(&attempt);
+            if !was_stored && attempt.checkpoint.may_be_stored() {
+                self.checkpoints.announce(attempt.start.fence);
+            }
+        }
+    }
+
+    fn save_if_changed(&self, attempt: &Attempt) {
+        let checkpoint = &attempt.checkpoint;
+        if self.is_detached() || !checkpoint.is_open() || checkpoint.is_empty() {
+            return;
+        }
+        if let Some(saved) = &mut *lock(&checkpoint.saved)
+            && let Err(error) = self.save_checkpoint(attempt, saved, &NOT_AWAITED)
+        {
+            warn!(
+                "cannot save the checkpoint of {}: {error}",
+                attempt.step_reference()
+            );
+        }
+    }
+
+    fn save_checkpoint(
+        &self,
+        attempt: &Attempt,
+        saved: &mut SavedFiles,
+        is_awaited: &AtomicBool,
+    ) -> Result<(), Error> {
+        let start = &attempt.start;
+        let checkpoint = &attempt.checkpoint;
+        let label = Label {
+            slot: slot_of(start),
+            inputs: hash_inputs(start),
+            origin: checkpoint.origin().unwrap_or(start.fence),
+        };
+        checkpoint.note_stored()?;
+        let Some(snapshot) = Snapshot::take(self, checkpoint.path(), label, start.fence, saved)?
+        else {
+            return Ok(());
+        };
+        // The directory may belong to the next attempt by now.
+        if !checkpoint.is_open() {
+            return Ok(());
+        }
+
+        // After an error it is unknown which checkpoint is current, so nothing may be reused.
+        *saved = SavedFiles::default();
+        let written = snapshot.writer.commit()?;
+        let (needed, surplus): (Vec<Digest>, Vec<Digest>) = written
+            .iter()
+            .partition(|blob| snapshot.blobs.contains(blob));
+        let mut committed = self.upload(&needed, is_awaited);
+        if committed.is_ok() {
+            committed = self.replace_checkpoint(start, Some(snapshot.root), is_awaited);
+        }
+        if self.remote.is_some() {
+            self.store()?.remove(&needed)?;
+        }
+        committed?;
+
+        *saved = snapshot.files;
+        self.store()?.remove(&surplus)
+    }
+
+    fn current_checkpoint(&self, start: &StartTrial) -> Result<Option<Digest>, Error> {
+        if !self.may_have_checkpoint(start) {
+            return Ok(None);
+        }
+        match &self.remote {
+            Some(remote) => remote.checkpoint(&start.name),
+            None => slot_of(start).current(self.store()?),
+        }
+    }
+
+    fn replace_checkpoint(
+        &self,
+        start: &StartTrial,
+        root: Option<Digest>,
+        is_awaited: &AtomicBool,
+    ) -> Result<(), Error> {
+        let version = CheckpointVersion {
+            fence: start.fence,
+            // Unlike a counter, this also grows across restarts of the daemon.
+            sequence: clock::boot_us(),
+        };
+        let Some(remote) = &self.remote else {
+            return slot_of(start).replace(self.store()?, version, root);
+        };
+        loop {
+            match remote.replace_checkpoint(&start.name, version, root) {
+                Err(error) if is_transient(&error) && is_awaited.load(Ordering::Relaxed) => {
+                    warn!("cannot commit a checkpoint: {error}; retrying");
+                    thread::sleep(RETRY_DELAY);
+                }
+                replaced => return replaced,
+            }
+        }
+    }
+}
+
+/// Starts the thread that saves checkpoints periodically, unless it runs already.
+pub(super) fn start_saving(workspaces: &Arc<Workspaces>) -> io::Result<()> {
+    let has_thread = &workspaces.checkpoints.has_thread;
+    if !has_thread.load(Ordering::Relaxed) {
+        let workspaces = Arc::downgrade(workspaces);
+        spawn_stage_thread("checkpoints", move || save_periodically(&workspaces))?;
+        has_thread.store(true, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+fn save_periodically(workspaces: &Weak<Workspaces>) {
+    loop {
+        thread::sleep(SAVE_INTERVAL);
+        let Some(workspaces) = workspaces.upgrade() else {
+            return;
+        };
+        workspaces.save_running_checkpoints();
+    }
+}
+
+fn slot_of(start: &StartTrial) -> CheckpointSlot {
+    CheckpointSlot::new(&start.name.run_id, &start.name.path)
+}
+
+/// A hash of the step, its values and its artifacts. Project files do not count, so that a step
+/// continues after the bug that crashed it was fixed.
+fn hash_inputs(start: &StartTrial) -> Digest {
+    let mut text = format!("{:?}\n{:?}\n", start.task.function, start.task.environment);
+    for (name, value) in start.scope.flatten() {
+        text += &format!("{name}={}\n", value.raw_json());
+    }
+    for artifact in start.scope.artifacts() {
+        text += &format!("{} {}\n", artifact.path(), artifact.hash());
+    }
+    Digest::of(text.as_bytes())
+}
