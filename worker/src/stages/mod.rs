@@ -509,7 +509,7 @@ impl Stages {
                         }
                         return Some(StagedTrial::Prepared(start, prepared));
                     }
-                    if let Some(scratch) = self.workspaces.attempts.release(start.fence) {
+                    for scratch in self.workspaces.attempts.release(start.fence) {
                         // The threads run already: one of them has sent this result.
                         let _ = self.jobs.send(Job::Remove(scratch, None));
                     }
