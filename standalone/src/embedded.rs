@@ -36,7 +36,7 @@ use dagmar_worker::driver::{DriverOutput, WorkerDriver};
 use dagmar_worker::executor::process::ExecutorConfig;
 use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
-use dagmar_worker::stages::{InPlaceSnapshot, Stages, StorageSettings};
+use dagmar_worker::stages::{Stages, StorageSettings};
 use dagmar_worker::task::python::shared_library_dir;
 use dagmar_worker::{pool_locks, resources};
 use dagmar_worker_core::WorkerIdentity;
@@ -65,8 +65,6 @@ pub struct EmbeddedConfig {
     /// The user's working tree, if `project` is a fresh directory that replaces it.
     pub working_tree: Option<PathBuf>,
     pub share: Option<ProcessShare>,
-    /// From which Python steps import project modules. None: from the files on disk.
-    pub snapshot: Option<InPlaceSnapshot>,
 }
 
 impl EmbeddedConfig {
@@ -129,6 +127,7 @@ pub struct EmbeddedCluster {
     blockers: Blockers,
     fault: HostFault,
     notices: Receiver<String>,
+    notice_sender: Sender<String>,
     alerts: LocalAlerts,
 }
 
@@ -149,7 +148,6 @@ impl EmbeddedCluster {
         live: &live_directory::LiveRun,
         mode: OpenMode,
         share: Option<ProcessShare>,
-        snapshot: Option<InPlaceSnapshot>,
     ) -> Result<EmbeddedCluster, Error> {
         let directory = live.dir().to_owned();
         let project = crate::fresh_directory::steps_directory(live);
@@ -159,7 +157,6 @@ impl EmbeddedCluster {
             project,
             working_tree,
             share,
-            snapshot,
         };
         EmbeddedCluster::open(&settings, mode)
     }
@@ -188,7 +185,7 @@ impl EmbeddedCluster {
             Some(_) => AlertMode::Disabled,
         };
         let fault = HostFault::default();
-        let mut transport = InProcessWorker::new(driver, sender, fault.clone());
+        let mut transport = InProcessWorker::new(driver, sender.clone(), fault.clone());
         transport.share = settings.share.clone();
         let worker = worker_hello(identity, held);
 
@@ -217,6 +214,7 @@ impl EmbeddedCluster {
             blockers,
             fault,
             notices,
+            notice_sender: sender,
             alerts,
         })
     }
@@ -237,6 +235,10 @@ impl EmbeddedCluster {
     /// Messages about the engine itself, such as that steps cannot start.
     pub fn notices(&self) -> Receiver<String> {
         self.notices.clone()
+    }
+
+    pub(crate) fn notice_sender(&self) -> Sender<String> {
+        self.notice_sender.clone()
     }
 
     /// A warning for each notifier that the rules of the run name and that cannot be used here.
@@ -361,9 +363,6 @@ fn stages_in_place(settings: &EmbeddedConfig, blockers: Blockers) -> Stages {
         settings.directory.clone(),
         blockers,
     ));
-    if let Some(snapshot) = settings.snapshot {
-        stages.set_snapshot(snapshot);
-    }
     stages
 }
 

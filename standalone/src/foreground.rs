@@ -118,8 +118,7 @@ pub fn start(
     let code = RecordedCode::at_start(directory, &live, &command)?;
     let run = live.run().clone();
     let mode = command.open_mode();
-    let snapshot = code.as_ref().and_then(RecordedCode::snapshot);
-    let opened = EmbeddedCluster::for_live_run(&live, mode, None, snapshot).and_then(|engine| {
+    let opened = EmbeddedCluster::for_live_run(&live, mode, None).and_then(|engine| {
         // Subscribe first, so that no change is missed.
         let changes = engine.runs().follow(detail)?;
         let is_accepted = command.apply(&engine.runs(), &run)?;
@@ -145,7 +144,7 @@ pub fn start(
     }
 
     let service = Registration::open(directory, &live, runs);
-    let code = code.and_then(|code| code.watch(directory, &live));
+    let code = code.and_then(|code| code.watch(directory, &live, engine.notice_sender()));
     let foreground = LocalRun {
         service,
         engine,

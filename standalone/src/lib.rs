@@ -7,6 +7,7 @@ mod backend;
 pub mod bundle;
 mod cache_forecast;
 mod checkpoints;
+mod code_files;
 mod control_socket;
 pub mod corruption;
 pub mod detached;

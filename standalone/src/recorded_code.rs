@@ -1,5 +1,5 @@
 //! The code of a live run in place: a new snapshot for each `resume`, and changes of the working
-//! tree while steps run (decision 0061).
+//! tree while steps run (decisions 0061 and 0108).
 //!
 //! The context in a run's log is immutable. What is learned later is kept in the live directory,
 //! and replaces that part of the context in run logs and in the archive.
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dagmar_api::{RunAccess as _, RunLog};
-use dagmar_common::context::{ReplacedSnapshot, RunContext};
+use dagmar_common::context::{ProjectEdit, ReplacedSnapshot, RunContext};
 use dagmar_common::error::Error;
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
@@ -20,16 +20,17 @@ use dagmar_common::time::WallTime;
 use dagmar_daemon::{clock, spawn_thread};
 use dagmar_storage::{code_snapshot, files};
 use dagmar_submission::code_changes::{Baseline, DeclaredOutputs};
+use dagmar_submission::code_snapshot::list_paths;
 use dagmar_submission::in_place_snapshot;
-use dagmar_worker::stages::InPlaceSnapshot;
 
+use crate::code_files::CodeFiles;
 use crate::foreground::FirstCommand;
 use crate::live_directory::LiveRun;
 use crate::{StandaloneBackend, interrupted};
 
 /// The checksum of a context, and the context.
 const CONTEXT_FILE: &str = "code";
-/// The last time at which the working tree was known to match the snapshot.
+/// The last time at which the working tree matched the snapshot, apart from the recorded edits.
 const VERIFIED_FILE: &str = "code-verified";
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
@@ -80,21 +81,13 @@ impl RecordedCode {
         Ok(Some(code))
     }
 
-    /// The snapshot from which Python steps import the project's modules. None if steps run in a
-    /// copy or a fresh directory, which the user does not edit.
-    pub fn snapshot(&self) -> Option<InPlaceSnapshot> {
-        let context = &self.context;
-        if !runs_in_working_tree(context) {
-            return None;
-        }
-        Some(InPlaceSnapshot {
-            root: context.in_place_snapshot?,
-            taken_at: context.snapshot_time?,
-        })
-    }
-
     /// Starts to look for changes of the working tree, if steps run in it.
-    pub fn watch(self, directory: &StandaloneBackend, live: &LiveRun) -> Option<CodeWatch> {
+    pub fn watch(
+        self,
+        directory: &StandaloneBackend,
+        live: &LiveRun,
+        notices: Sender<String>,
+    ) -> Option<CodeWatch> {
         let RecordedCode { context, graph } = self;
         let checker = Checker::new(directory, live.dir(), graph, context)?;
         let checker = Arc::new(Mutex::new(Some(checker)));
@@ -102,7 +95,7 @@ impl RecordedCode {
         let shared = checker.clone();
 
         // Without the thread, a change counts against all attempts.
-        let _ = spawn_thread("code-watch", move || poll(&shared, &stopped));
+        let _ = spawn_thread("code-watch", move || poll(&shared, &stopped, &notices));
         Some(CodeWatch {
             checker,
             _stop: stop,
@@ -110,22 +103,28 @@ impl RecordedCode {
     }
 }
 
-/// Checks the working tree until it has changed, or the watch is dropped.
+/// Checks the working tree until the watch is dropped.
 ///
 /// One check at the end would not do: a file's ctime shows that it has changed, but not when it
 /// first did. Only an earlier check can vouch for the attempts that had ended by then.
-fn poll(shared: &Mutex<Option<Checker>>, stopped: &Receiver<()>) {
+fn poll(shared: &Mutex<Option<Checker>>, stopped: &Receiver<()>, notices: &Sender<String>) {
     let started = Instant::now();
     let mut pause = CHECK_INTERVAL_MIN;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
         let mut checker = shared.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(checker) = checker.as_mut().filter(|checker| !checker.has_changed) else {
+        let Some(checker) = checker.as_mut() else {
             return;
         };
-        checker.load_baseline();
+        checker.load_files();
         let check_started = Instant::now();
+        let known = checker.edited_code.len();
         // The check at the end of the run tries again, and reports the error.
         let _ = checker.check_and_save();
+        if let Some(names) = list_paths(&checker.edited_code[known..]) {
+            // Sending fails if nobody follows the run.
+            let _ = notices.send(format!("{names} changed; steps use the files on disk"));
+        }
+
         let usual = (started.elapsed() / 10).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
         pause = usual.max(check_started.elapsed() * PAUSE_FACTOR);
     }
@@ -172,6 +171,7 @@ pub(crate) fn replace_snapshot(
         };
         context.replaced_snapshots.push(replaced);
     }
+    context.end_edits(until);
     context.code_identities.splice(..0, earlier);
     Ok(())
 }
@@ -189,11 +189,12 @@ impl CodeWatch {
             return Ok(());
         };
         checker.check();
-        if checker.has_changed {
-            save(&checker.live, &checker.context)
-        } else {
-            Ok(())
+        if let Some(names) = list_paths(&checker.edited_code) {
+            checker.directory.notices.warn(format!(
+                "{names} changed during the run, so steps may have run other code than was recorded"
+            ));
         }
+        checker.save_changes()
     }
 
     fn take(&self) -> Option<Checker> {
@@ -220,9 +221,19 @@ struct Checker {
     identity: CodeIdentity,
     taken_at: WallTime,
     /// Loaded on first use, so that no step waits for it.
-    baseline: Option<Baseline>,
+    watched: Option<WatchedFiles>,
     verified_at: WallTime,
+    /// Whether the context has an identity that records a change.
     has_changed: bool,
+    is_saved: bool,
+    /// The changed code that no step declares as its output.
+    edited_code: Vec<PathBuf>,
+}
+
+struct WatchedFiles {
+    baseline: Baseline,
+    outputs: DeclaredOutputs,
+    code: CodeFiles,
 }
 
 impl Checker {
@@ -243,6 +254,8 @@ impl Checker {
             .ok()
             .and_then(|text| text.parse().ok())
             .map(WallTime);
+        // A retry can have the snapshot of an earlier generation, whose edits are recorded already.
+        let since = taken_at.max(identity.since);
         Some(Checker {
             directory: directory.clone(),
             live: live.to_owned(),
@@ -251,66 +264,110 @@ impl Checker {
             has_changed: identity.is_change,
             identity,
             taken_at,
-            baseline: None,
-            verified_at: saved.map_or(taken_at, |saved| saved.max(taken_at)),
+            watched: None,
+            verified_at: saved.map_or(since, |saved| saved.max(since)),
+            is_saved: true,
+            edited_code: Vec::new(),
         })
     }
 
-    fn load_baseline(&mut self) {
-        if self.baseline.is_none() {
-            self.baseline = self.read_baseline();
+    fn load_files(&mut self) {
+        if self.watched.is_none() {
+            self.watched = self.read_files();
         }
     }
 
-    fn read_baseline(&self) -> Option<Baseline> {
-        let snapshot = code_snapshot::load(&self.directory, self.context.in_place_snapshot?);
-        let outputs = DeclaredOutputs::of(&graph::decode(&self.graph).ok()?, &self.context);
+    fn read_files(&self) -> Option<WatchedFiles> {
+        let snapshot =
+            code_snapshot::load(&self.directory, self.context.in_place_snapshot?).ok()?;
+        let graph = graph::decode(&self.graph).ok()?;
         let root = self.directory.project.root();
-        let commit = &self.identity.identifier;
-        Some(Baseline::new(
-            root,
-            snapshot.ok()?,
-            self.taken_at,
-            commit,
-            &outputs,
-        ))
+        Some(WatchedFiles {
+            baseline: Baseline::new(root, snapshot, self.taken_at, &self.identity.identifier),
+            outputs: DeclaredOutputs::of(&graph, &self.context),
+            code: CodeFiles::of(root, &graph),
+        })
+    }
+
+    /// Adds new changes to the context.
+    fn check(&mut self) {
+        self.load_files();
+        let Some(watched) = &mut self.watched else {
+            add_unknown_edits(&mut self.context, Some(self.verified_at));
+            self.doubt_commit("the snapshot cannot be read");
+            return;
+        };
+
+        let now = clock::wall();
+        let files = watched.baseline.take_changed_files();
+        for path in &files {
+            let is_code = watched.code.contains(path);
+            let is_output = watched.outputs.contains(path);
+            if is_output && !is_code {
+                continue;
+            }
+            let is_new = self.context.add_edit(ProjectEdit {
+                path: path.to_string_lossy().into_owned(),
+                is_code,
+                since: Some(self.verified_at),
+                until: None,
+            });
+            if is_new {
+                self.is_saved = false;
+            }
+            if is_code && !is_output {
+                self.edited_code.push(path.clone());
+            }
+        }
+
+        if let Some(changes) = watched.baseline.changes(&files, &watched.outputs) {
+            self.doubt_commit(&format!("{changes} changed during the run"));
+        }
+        self.verified_at = now;
     }
 
     /// Adds an identity to the context at the first change.
-    fn check(&mut self) {
+    fn doubt_commit(&mut self, doubt: &str) {
         if self.has_changed {
             return;
         }
-        self.load_baseline();
-        let now = clock::wall();
-        let doubt = match self.baseline.as_ref().map(Baseline::changes) {
-            Some(None) => {
-                self.verified_at = now;
-                return;
-            }
-            Some(Some(changes)) => format!("{changes} changed during the run"),
-            None => "the snapshot cannot be read".to_owned(),
-        };
-
         let mut identity = CodeIdentity {
             since: self.verified_at,
             is_change: true,
             ..self.identity.clone()
         };
-        identity.add_doubt(&doubt);
+        identity.add_doubt(doubt);
         self.context.code_identities.push(identity);
         self.has_changed = true;
+        self.is_saved = false;
+    }
+
+    fn save_changes(&mut self) -> Result<(), Error> {
+        if !self.is_saved {
+            save(&self.live, &self.context)?;
+            self.is_saved = true;
+        }
+        Ok(())
     }
 
     fn check_and_save(&mut self) -> Result<(), Error> {
         self.check();
-        if self.has_changed {
-            return save(&self.live, &self.context);
-        }
+        self.save_changes()?;
         files::replace(
             &self.live.join(VERIFIED_FILE),
             self.verified_at.0.to_string().as_bytes(),
         )
+    }
+}
+
+/// Records that any file may have changed.
+fn add_unknown_edits(context: &mut RunContext, since: Option<WallTime>) {
+    for is_code in [true, false] {
+        context.add_edit(ProjectEdit {
+            is_code,
+            since,
+            ..ProjectEdit::default()
+        });
     }
 }
 
@@ -348,6 +405,7 @@ pub fn apply(live: &Path, context: &mut RunContext) -> Result<(), Error> {
         for identity in &mut context.code_identities {
             identity.add_doubt("the record of later changes is corrupt");
         }
+        add_unknown_edits(context, None);
         return Ok(());
     };
 
@@ -355,6 +413,7 @@ pub fn apply(live: &Path, context: &mut RunContext) -> Result<(), Error> {
     context.snapshot_time = saved.snapshot_time;
     context.snapshot_gaps = saved.snapshot_gaps;
     context.replaced_snapshots = saved.replaced_snapshots;
+    context.project_edits = saved.project_edits;
     context.code_identities = saved.code_identities;
     Ok(())
 }

@@ -307,7 +307,6 @@ fn open_embedded(directory: &Path) -> anyhow::Result<EmbeddedCluster> {
         project: directory.to_owned(),
         working_tree: None,
         share: None,
-        snapshot: None,
     };
     Ok(EmbeddedCluster::open(&config, OpenMode::New)?)
 }

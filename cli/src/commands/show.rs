@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use dagmar_api::{RunLog, RunLogEntries, collect_metrics};
-use dagmar_common::context::RunContext;
+use dagmar_common::context::{ProjectEdit, RunContext};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode;
 use dagmar_common::record::json::StepIndex;
@@ -15,6 +15,7 @@ use dagmar_proto::v1;
 use dagmar_runs::step_trace;
 use dagmar_runs::steps::find_step;
 use dagmar_storage::trace::Trace;
+use dagmar_submission::code_snapshot::list_paths;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
@@ -178,6 +179,8 @@ struct SelectedStep<'a> {
     attempt_lines: Vec<String>,
     usage_lines: Vec<String>,
     code: Option<&'a CodeIdentity>,
+    /// None unless an attempt is selected.
+    edits: Option<Vec<&'a ProjectEdit>>,
 }
 
 impl<'a> SelectedStep<'a> {
@@ -193,6 +196,7 @@ impl<'a> SelectedStep<'a> {
         };
         SelectedStep {
             is_single: node.frame_count == 0,
+            edits: attempt.map(|attempt| context.edits_during(attempt)),
             attempt_lines: runs::attempts(node, screen),
             usage_lines: attempt.map(runs::usage).unwrap_or_default(),
             code: attempt
@@ -235,6 +239,12 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         trigger: &context.describe_trigger(),
     };
     let mut lines = runs::header(&summary, &origin, screen);
+    let edits = selected
+        .edits
+        .unwrap_or_else(|| context.project_edits.iter().collect());
+    if let Some(names) = list_paths(ProjectEdit::names(edits)) {
+        lines.push(format!("  changed     {names} (during the run)"));
+    }
     lines.extend(command_lines(&details.command));
     lines.extend(selected.usage_lines);
     if target.path.is_none()

@@ -7,6 +7,8 @@ mod scalars;
 mod trigger;
 
 use std::collections::BTreeSet;
+mod project_edits;
+
 use std::fmt;
 
 use bincode::de::Decoder;
@@ -301,6 +303,7 @@ impl RunContext {
     pub fn clear_snapshot_overrides(&mut self) {
         self.replaced_snapshots.clear();
         self.step_snapshots.clear();
+        self.project_edits.clear();
     }
 }
 

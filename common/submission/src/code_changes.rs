@@ -55,15 +55,8 @@ pub struct Baseline {
 
 impl Baseline {
     /// `commit` is empty if there was none.
-    pub fn new(
-        root: &Path,
-        snapshot: Tree,
-        taken_at: WallTime,
-        commit: &str,
-        outputs: &DeclaredOutputs,
-    ) -> Self {
-        let mut entries = snapshot.into_entries();
-        entries.retain(|entry| !outputs.contains(&entry.path));
+    pub fn new(root: &Path, snapshot: Tree, taken_at: WallTime, commit: &str) -> Self {
+        let entries = snapshot.into_entries();
         let head = if commit.is_empty() {
             None
         } else {
@@ -77,19 +70,27 @@ impl Baseline {
         }
     }
 
-    /// What has changed, such as `HEAD, train.py`. A change that was reverted counts, too.
-    pub fn changes(&self) -> Option<String> {
+    /// The files that have changed and that no earlier call has returned. A change that was reverted
+    /// counts, too.
+    pub fn take_changed_files(&mut self) -> Vec<PathBuf> {
+        let mut entries = std::mem::take(&mut self.entries);
+        let changed = entries
+            .extract_if(.., |entry| self.has_changed(entry))
+            .map(|entry| entry.path.into())
+            .collect();
+        self.entries = entries;
+        changed
+    }
+
+    /// Why the commit no longer describes the code after `files` changed, such as `HEAD, train.py`.
+    pub fn changes(&self, files: &[PathBuf], outputs: &DeclaredOutputs) -> Option<String> {
         let mut changed = Vec::new();
         if let Some((head, commit)) = &self.head
             && head.commit().as_ref() != Some(commit)
         {
             changed.push(PathBuf::from("HEAD"));
         }
-        for entry in &self.entries {
-            if self.has_changed(entry) {
-                changed.push(entry.path.to_path_buf());
-            }
-        }
+        changed.extend(files.iter().filter(|path| !outputs.contains(path)).cloned());
         list_paths(changed)
     }
 
@@ -148,12 +149,14 @@ mod tests {
         });
         let outputs = DeclaredOutputs(vec![PathPattern::new("out").unwrap()]);
         let tree = Tree::new(entries.into()).unwrap();
-        let baseline = Baseline::new(dir.path(), tree, clock::wall(), "", &outputs);
+        let mut baseline = Baseline::new(dir.path(), tree, clock::wall(), "");
         fs::write(dir.path().join("out"), "2").unwrap();
-        assert_eq!(baseline.changes(), None);
+        let files = baseline.take_changed_files();
+        assert_eq!(baseline.changes(&files, &outputs), None);
 
         fs::write(dir.path().join("a"), "2").unwrap();
         fs::remove_file(dir.path().join("c")).unwrap();
-        assert_eq!(baseline.changes().as_deref(), Some("a, c"));
+        let files = baseline.take_changed_files();
+        assert_eq!(baseline.changes(&files, &outputs).as_deref(), Some("a, c"));
     }
 }

@@ -190,8 +190,9 @@ pub fn set_code(
         &outputs,
     );
     if identity.dependable {
-        let baseline = Baseline::new(dir, snapshot, started_at, &identity.identifier, &outputs);
-        if let Some(changes) = baseline.changes() {
+        let mut baseline = Baseline::new(dir, snapshot, started_at, &identity.identifier);
+        let changed = baseline.take_changed_files();
+        if let Some(changes) = baseline.changes(&changed, &outputs) {
             identity.add_doubt(&format!("{changes} changed during the upload"));
         }
     }

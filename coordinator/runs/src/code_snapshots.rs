@@ -30,6 +30,8 @@ pub fn inherit(next: &mut RunContext, record: &RunRecord) {
     let ended_at = record.ended_at.unwrap_or(record.submitted_at);
     let until = WallTime(ended_at.0.midpoint(clock::wall().0));
 
+    next.project_edits.clone_from(&last.project_edits);
+    next.end_edits(until);
     next.step_snapshots.clear();
     next.replaced_snapshots.clone_from(&last.replaced_snapshots);
     if last.snapshot() != snapshot {

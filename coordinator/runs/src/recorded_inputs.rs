@@ -55,13 +55,14 @@ pub(crate) fn commit<'r>(
     record: &'r RunRecord,
     step: Option<&NodeRecord>,
 ) -> Option<&'r CodeIdentity> {
-    let started = step
+    // An attempt can read a file at any time before its end.
+    let ended = step
         .and_then(|step| step.attempts.last())
-        .map(|last| last.started_at);
+        .map(|last| last.started_at.plus(last.duration));
     let all = &record.context.code_identities;
     let current = all
         .iter()
-        .rfind(|code| started.is_none_or(|at| code.since <= at));
+        .rfind(|code| ended.is_none_or(|at| code.since <= at));
     current
         .or(all.first())
         .filter(|code| !code.identifier.is_empty())

@@ -101,14 +101,12 @@ def test_an_edit_within_the_same_second_is_not_hidden_by_bytecode(
 
 
 FUNCTIONS = """
-    import os, subprocess, dagmar
+    import os, dagmar
     def arguments(day, absent=1): pass
     def everything(**kwargs): pass
     def api():
         try: dagmar.get_parameter("absent")
         except dagmar.NotFound: dagmar.set_parameter(other=1)
-    def variable(): os.getenv("MAGNUS_MAP_VARIABLE")
-    def program(): subprocess.run("true")
     def nothing(): os.getenv("HOME")
 """
 
@@ -119,8 +117,6 @@ FUNCTIONS = """
         ("function steps.arguments", {"value/day", "value/absent"}),
         ("function steps.everything", {"values", "value/day", "value/other", "value/item"}),
         ("function steps.api", {"value/absent"}),
-        ("function steps.variable", {"value/item"}),
-        ("function steps.program", {"value/item"}),
         ("function steps.nothing", set()),
         ("reducer sum other=json", {"value/other"}),
     ],
@@ -131,7 +127,6 @@ def test_steps_announce_the_values_that_they_read(
     project.write("steps.py", FUNCTIONS)
     project.write("parameters.json", json.dumps({"day": 1, "other": [2], "item": 3}))
     monkeypatch.setenv("DAGMAR_PARAMETERS", str(project / "parameters.json"))
-    monkeypatch.setenv("MAGNUS_MAP_VARIABLE", '{"item": 3}')
     mode, target, *returns = step.split()
     _, calls = python(
         project, SDK / "src/dagmar/runtime/main.py", mode, target, "", "text", *returns
@@ -147,13 +142,8 @@ def run_function(project: Project, source: str) -> list[str]:
     return python(project, SDK / "src/dagmar/runtime/main.py", "function", "steps.f", "", "text")[1]
 
 
-@pytest.mark.parametrize("has_snapshot", [True, False])
-def test_project_modules_are_announced_with_their_hash(
-    project: Project, monkeypatch: pytest.MonkeyPatch, has_snapshot: bool
-) -> None:
+def test_project_modules_are_announced_with_their_hash(project: Project) -> None:
     source = "def f(): import colorsys"
-    if has_snapshot:
-        monkeypatch.setenv("DAGMAR_SNAPSHOT", f"{1 << 62}:{project.root}")
     digest = sha256(source.encode()).hexdigest()
     assert run_function(project, source) == ["ignore", f"module/{digest}{project / 'steps.py'}"]
 

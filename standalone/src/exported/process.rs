@@ -59,7 +59,7 @@ impl ExportedProcess {
             foreign_steps: sender,
             secrets: secrets.clone(),
         };
-        let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share), None)?;
+        let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share))?;
         let started = engine
             .runs()
             .follow(WatchDetail::AllChanges)

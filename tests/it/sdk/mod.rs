@@ -1,7 +1,7 @@
 //! The Python and Rust SDKs.
 
+mod edits;
 mod programs;
-mod project_modules;
 mod python;
 mod resident;
 mod rust;

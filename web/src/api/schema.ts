@@ -1855,6 +1855,23 @@ export interface components {
             /** @description The first failures, as a JSON list of objects. */
             failuresJson?: string;
         };
+        /** @description A file that a person or a step has written or removed after the snapshot of a run in place. Attempts that ran between the two times may have found any content in it. */
+        ProjectEdit: {
+            /** @description Relative to the project. Empty if there were too many files: it then stands for any file with the same `is_code`. */
+            path?: string;
+            /** @description True for a source file, a script and the notebook of a step. */
+            isCode?: boolean;
+            /**
+             * Format: date-time
+             * @description The last time at which the file was known to match the snapshot.
+             */
+            since?: string;
+            /**
+             * Format: date-time
+             * @description When the run was retried or resumed; absent if it was not.
+             */
+            until?: string;
+        };
         PutCacheEntriesRequest: {
             /** @description The lease number of the attempt. */
             fence?: number;
@@ -2349,6 +2366,8 @@ export interface components {
             snapshotTime?: string;
             /** @description The files that `in_place_snapshot` lacks, each with the reason, or why there is no snapshot. For display. */
             snapshotGaps?: string[];
+            /** @description The files of its snapshots that changed in the working tree while the run was live. */
+            projectEdits?: components["schemas"]["ProjectEdit"][];
             /** @description Present if steps run in place, but in a directory that is made for this run. */
             freshDirectory?: components["schemas"]["FreshDirectory"];
             /** @description Present if the run repeats an earlier one, in order to compare the results. */
@@ -3131,6 +3150,7 @@ export type PlanRunResponse = components['schemas']['PlanRunResponse'];
 export type PlannedStep = components['schemas']['PlannedStep'];
 export type Pool = components['schemas']['Pool'];
 export type PrecedingSteps = components['schemas']['PrecedingSteps'];
+export type ProjectEdit = components['schemas']['ProjectEdit'];
 export type PutCacheEntriesRequest = components['schemas']['PutCacheEntriesRequest'];
 export type PutCacheEntriesResponse = components['schemas']['PutCacheEntriesResponse'];
 export type PutCheckpointRequest = components['schemas']['PutCheckpointRequest'];

@@ -42,7 +42,7 @@ use crate::task::environment::{InputPaths, gets_paths, has_placeholders};
 use crate::task::location::runs_directly;
 use crate::task::parameters::{self, Parameters, WriteError};
 use crate::task::value_reader::ValueReader;
-use crate::task::variables::{CHECKPOINT, DATA_SOCKET, DATA_TOKEN, SCRATCH};
+use crate::task::variables::{CHECKPOINT, DATA_SOCKET, DATA_TOKEN, IN_COPY, SCRATCH};
 use crate::{run_as, untrusted_files};
 
 /// In a scratch directory: the Python objects that the step has pickled.
@@ -349,9 +349,9 @@ impl Attempts {
         if let Some(socket) = self.socket() {
             variables.push_entry(DATA_SOCKET, socket.path().as_os_str().as_bytes());
             variables.push_entry(DATA_TOKEN, socket.token(start.fence).as_bytes());
-            if let Some(modules) = self.0.modules_of(start) {
-                modules.begin(start, variables);
-            }
+        }
+        if !self.0.is_in_place(start) {
+            variables.push_entry(IN_COPY, b"1");
         }
 
         if start.task.environment.container.is_some() && attempt.has_inputs() {

@@ -5,7 +5,6 @@
 //! byte. The last reply has `end`, `error` or `busy`. Open files reach steps that cannot see the
 //! store: those of another user, and those in containers.
 
-use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, IoSlice, Read, Write};
 use std::mem::MaybeUninit;
@@ -32,7 +31,6 @@ use serde_json::{Value as Json, json};
 
 use super::attempts::Attempt;
 use super::jobs::spawn_stage_thread;
-use super::project_modules::{DeletedModule, ModuleSource};
 use super::workspaces::{Workspaces, is_staging_failure, is_transient};
 use crate::error_text::single_line;
 use crate::limits::{ATTEMPT_DATA_REQUESTS_MAX, DATA_REQUESTS_MAX};
@@ -70,12 +68,6 @@ enum Subject {
     Argument(String),
     /// The artifacts that match a pattern.
     Artifacts(String),
-    /// The source to import instead of the file at this path, if any.
-    Module(Vec<u8>),
-    /// The module that the snapshot has at this path, which lacks its suffix.
-    DeletedModule(Vec<u8>),
-    /// A notice that the step writes or removes this path; without one, that it starts a program.
-    Write(Option<Vec<u8>>),
 }
 
 impl DataSocket {
@@ -192,12 +184,6 @@ fn serve(
     let served = match &subject {
         Subject::Parameter(name) | Subject::Argument(name) => session.send_parameter(name),
         Subject::Artifacts(pattern) => session.send_artifacts(pattern),
-        Subject::Module(path) => session.send_module(path_of(path)),
-        Subject::DeletedModule(stem) => session.send_deleted_module(path_of(stem)),
-        Subject::Write(path) => {
-            session.record_write(path.as_deref().map(path_of));
-            Ok(())
-        }
     };
 
     match served {
@@ -222,10 +208,6 @@ fn covers(declared: &str, requested: &str) -> bool {
     }
     is_literal(requested)
         && PathPattern::new(declared).is_ok_and(|pattern| pattern.matches(requested))
-}
-
-fn path_of(bytes: &[u8]) -> &Path {
-    Path::new(OsStr::from_bytes(bytes))
 }
 
 enum Failure {
@@ -331,54 +313,6 @@ impl Session<'_> {
             reply(stream, &message, Some(&file)).map_err(Failure::Connection)?;
         }
         Ok(())
-    }
-
-    /// A reply without a file warns that the one on disk may have been edited.
-    fn send_module(&self, path: &Path) -> Result<(), Failure> {
-        let Session {
-            workspaces,
-            attempt,
-            stream,
-        } = self;
-        let content = workspaces
-            .snapshot_module(&attempt.start, path)
-            .map_err(Failure::Data)?;
-        let content = match content {
-            ModuleSource::Disk => return Ok(()),
-            ModuleSource::DiskInDoubt => {
-                return reply(stream, &json!({}), None).map_err(Failure::Connection);
-            }
-            ModuleSource::Snapshot(content) => content,
-        };
-
-        let file = ContentReader::new(*workspaces)
-            .open(&content)
-            .map_err(Failure::Data)?;
-        reply(stream, &json!({}), Some(&file)).map_err(Failure::Connection)
-    }
-
-    /// Sends the path of the module's file, which is null for a namespace package.
-    fn send_deleted_module(&self, stem: &Path) -> Result<(), Failure> {
-        let found = self.workspaces.deleted_module(&self.attempt.start, stem);
-        let message = match found.map_err(Failure::Data)? {
-            Some(DeletedModule::File(path)) => json!({ "path": path.as_os_str().as_bytes() }),
-            Some(DeletedModule::NamespacePackage) => json!({ "path": null }),
-            None => return Ok(()),
-        };
-        reply(self.stream, &message, None).map_err(Failure::Connection)
-    }
-
-    fn record_write(&self, path: Option<&Path>) {
-        let Session {
-            workspaces,
-            attempt,
-            ..
-        } = self;
-        if let Some(path) = path {
-            workspaces.record_write(path);
-        } else if let Some(modules) = workspaces.modules_of(&attempt.start) {
-            modules.may_write(&attempt.start);
-        }
     }
 
     fn retry<T>(&self, mut fetch: impl FnMut() -> Result<T, Error>) -> Result<T, Failure> {

@@ -17,7 +17,6 @@ mod jobs;
 mod large_values;
 mod matches;
 mod project_copy;
-mod project_modules;
 mod remote_store;
 mod replay;
 mod resident_files;
@@ -54,8 +53,6 @@ use extra_threads::OverflowThreads;
 pub use fetching::StorageSettings;
 use jobs::{Job, JobResult, serve, spawn_stage_thread};
 use project_copy::ProjectCopy;
-pub use project_modules::InPlaceSnapshot;
-use project_modules::ProjectModules;
 pub use remote_store::RemoteStore;
 pub use resident_files::ResidentFiles;
 pub use returned_data::{names_data, returns_data};
@@ -236,13 +233,6 @@ impl Stages {
             *input = AgentInput::StagingFailed { fence, reason };
         }
 
-        if let Some(modules) = self.workspaces.modules.get() {
-            match input {
-                AgentInput::ProcessEnded(outcome) => modules.end(fence, &outcome.outputs),
-                _ => modules.end(fence, &[]),
-            }
-        }
-
         if let AgentInput::ProcessStopped { .. } = input {
             self.workspaces.save_interrupted_checkpoint(fence);
         }
@@ -374,24 +364,12 @@ impl Stages {
         self.workspaces.cache.memos.note_host_change();
     }
 
-    /// Makes the Python steps that run in place import project modules from this snapshot. Call it
-    /// before the first trial.
-    pub fn set_snapshot(&self, snapshot: InPlaceSnapshot) {
-        self.workspaces
-            .modules
-            .get_or_init(|| ProjectModules::new(&self.workspaces.root, snapshot));
-    }
-
     pub fn secret_caches(&self) -> Arc<SecretCaches> {
         self.workspaces.secret_caches.clone()
     }
 
     pub fn prepare(&mut self, start: StartTrial) -> io::Result<()> {
         self.preparing.insert(start.fence);
-        if let Some(modules) = self.workspaces.modules_of(&start) {
-            modules.prepare(&start);
-        }
-
         self.start_threads()?;
         if self.workspaces.may_have_checkpoint(&start) && !self.needs_files(&start) {
             let _ = self.jobs.send(Job::RestoreCheckpoint(start));

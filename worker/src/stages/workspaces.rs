@@ -35,7 +35,6 @@ use super::environment_records::Recordings;
 use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
 use super::project_copy::ProjectCopy;
-use super::project_modules::ProjectModules;
 use super::returned_data::Returner;
 use super::shared_inputs::{InputGuard, SharedInputs};
 use super::spare_copies::SpareCopies;
@@ -140,8 +139,6 @@ pub struct Workspaces {
     /// Variables that trials inherit, and those with secrets.
     pub environment: OnceLock<Vec<(OsString, OsString)>>,
     pub(super) spare_copies: SpareCopies,
-    /// Set if the run is in place and has a snapshot.
-    pub(super) modules: OnceLock<ProjectModules>,
     /// Why files of ended trials cannot be stored at the moment.
     stall_reason: Mutex<Option<String>>,
     /// Set when the workspaces are left to the next daemon.
@@ -179,7 +176,6 @@ impl Workspaces {
             jobs_started: AtomicU64::new(0),
             environment: OnceLock::new(),
             spare_copies: SpareCopies::new(),
-            modules: OnceLock::new(),
             stall_reason: Mutex::default(),
             is_detached: AtomicBool::new(false),
         }
@@ -381,7 +377,6 @@ impl Workspaces {
         for tree in &selected {
             unpacker.unpack(tree, &directory)?;
         }
-        self.record_unpacked(&selected, &directory);
         Ok(())
     }
 

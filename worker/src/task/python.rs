@@ -114,7 +114,6 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/resident.py",
     "runtime/results.py",
     "runtime/runner.py",
-    "runtime/snapshot.py",
     "runtime/staging.py",
     "runtime/startup/__init__.py",
     "runtime/startup/_dagmar_imports.py",

@@ -38,9 +38,8 @@ pub const ENVIRONMENT_REPORT: &str = "DAGMAR_ENVIRONMENT_REPORT";
 /// The directory in which a managed environment finds the editable packages of the project.
 pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 
-/// `NANOSECONDS:PROJECT`, for a Python step that runs in place. It asks its worker about the modules
-/// of the project that have changed since that time.
-pub const SNAPSHOT: &str = "DAGMAR_SNAPSHOT";
+/// Set for a step that runs in a copy of the project.
+pub const IN_COPY: &str = "DAGMAR_IN_COPY";
 
 /// Variables that we set for every task, and that are never inherited.
 pub const RESERVED: [&str; 35] = [
@@ -53,7 +52,7 @@ pub const RESERVED: [&str; 35] = [
     DATA_TOKEN,
     ENVIRONMENT_REPORT,
     EDITABLE_ROOT,
-    SNAPSHOT,
+    IN_COPY,
     RESIDENT_VARIABLE,
     TRACE_REPORT,
     ARGUMENTS,

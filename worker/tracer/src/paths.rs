@@ -167,6 +167,9 @@ impl Paths {
         let access = self.access(path);
         if access.is_owned() {
             access.is_read_back = true;
+        } else if access.module.is_some() && access.module != source {
+            // No one hash describes two versions. As a plain read, the file is found to have changed.
+            access.seen = Seen::Content;
         } else {
             access.module = source;
         }

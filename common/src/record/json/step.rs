@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::step_index::{StepIndex, step_type};
 use super::{JsonWriter, RunLogHeader, data_catalog, write_time};
 use crate::cache_status::CacheStatus;
+use crate::context::ProjectEdit;
 use crate::graph::{Function, NodeKind, StepArgument};
 use crate::host_environment::HostEnvironment;
 use crate::ids::Digest;
@@ -17,6 +18,9 @@ use crate::step_path::format_step_path;
 use crate::time::WallTime;
 use crate::usage::ResourceUsage;
 use crate::value::Value;
+
+/// How many changed files each attempt names.
+const CHANGED_FILES_MAX: usize = 20;
 
 /// Writes the step up to its field `branches`, which stays open.
 pub(super) fn write_head<W: Write>(
@@ -196,6 +200,12 @@ fn write_attempt<W: Write>(
         json,
         context.snapshot_at(&node.path, Some(attempt.started_at)),
     )?;
+    let mut changed = ProjectEdit::names(context.edits_during(attempt));
+    if !changed.is_empty() {
+        json.field("changed_file_count", changed.len())?;
+        changed.truncate(CHANGED_FILES_MAX);
+        json.field("changed_files", serde_json::Value::from(changed))?;
+    }
     json.key("code_identity")?;
     match node.code_identity(context, header.code, attempt) {
         Some(code) => write_code_identity(json, code)?,

@@ -82,7 +82,7 @@ impl TracedCode {
     pub(super) fn current(&self, view: &dyn FileView) -> Fingerprints {
         let modules = self.modules.iter().map(|(path, _)| {
             // No source has the default hash, so a missing module makes all definitions count.
-            let hash = view.module(path).and_then(|state| state.hash());
+            let hash = view.state(path).and_then(|state| state.hash());
             ImportedModule {
                 path: path.as_path(),
                 hash: hash.unwrap_or_default(),

@@ -18,11 +18,6 @@ pub trait FileView {
     /// The sorted entries of a directory.
     fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>>;
 
-    /// The source that a Python step would import from this path.
-    fn module(&self, path: &TracedPath) -> Option<FileState> {
-        self.state(path)
-    }
-
     /// The content of a module, preferably the one with this hash. It need not be verified.
     fn source(&self, _path: &TracedPath, _hash: Digest) -> Option<Vec<u8>> {
         None
@@ -119,7 +114,7 @@ impl Input {
         let (current, is_same) = match observed {
             Observation::Listing(listing) => return listing.changes(path, view),
             Observation::Module(hash) => {
-                let current = view.module(path)?;
+                let current = view.state(path)?;
                 let is_same = current.hash() == Some(*hash);
                 (current, is_same)
             }

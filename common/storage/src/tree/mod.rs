@@ -243,7 +243,7 @@ impl Tree {
     }
 
     /// The path without links. None if links form a loop, or make it too long.
-    fn follow_links(&self, path: &Path) -> Option<PathBuf> {
+    pub fn follow_links(&self, path: &Path) -> Option<PathBuf> {
         let mut path = path.to_owned();
         for _ in 0..LINKS_MAX {
             // Nothing is below a link, so a link on the path is the last entry that is not after it.

@@ -4,6 +4,7 @@
 
 mod limits;
 mod secret_values;
+mod stale_bytecode;
 #[cfg(test)]
 mod tests;
 
@@ -99,6 +100,7 @@ fn take(
     let checkout = Checkout::open(root);
     let exclusions = Exclusions::of(project, graph, context);
     let files = list(checkout.as_ref(), &exclusions, limits, gaps)?;
+    stale_bytecode::remove(root, &files);
     let is_complete = gaps.unexpected.is_empty();
     let secrets = SecretValues::of(root, graph);
     let has_secret = |path: &Path| {

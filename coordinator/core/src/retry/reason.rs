@@ -15,6 +15,8 @@ pub enum PlanReason {
     ImageChanged(String),
     /// The source of this Python function or notebook differs.
     SourceChanged(String),
+    /// The file with this source was edited during the run, so the version that ran is unknown.
+    SourceUnknown(String),
     /// An observation in the step's trace no longer holds.
     FileChanged {
         path: String,
@@ -79,6 +81,7 @@ impl fmt::Display for PlanReason {
             Self::ParameterChanged(name) => write!(f, "parameter {name} changed"),
             Self::ImageChanged(name) => write!(f, "image {name} changed"),
             Self::SourceChanged(name) => write!(f, "source of {name} changed"),
+            Self::SourceUnknown(name) => write!(f, "file of {name} changed during the run"),
             Self::FileChanged { path, change } => match change {
                 FileChange::Modified => write!(f, "{path} changed"),
                 FileChange::Added => write!(f, "{path} was added"),

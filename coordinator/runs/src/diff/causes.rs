@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::artifact::PathPattern;
+use dagmar_common::context::ProjectEdit;
 use dagmar_common::data::{self, DataRef, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::graph::is_inside;
@@ -375,9 +376,11 @@ impl<'a> Search<'a> {
                 .compare(blame, CauseKind::Package, &name, values);
         }
 
+        self.edits(blame, steps.map(Some), |edit| edit.is_code);
         self.snapshots(blame, steps.map(Some), reads)?;
         self.platform(blame, blame, &environments);
         self.definitions_of(blame, |_| true);
+        self.edits(blame, steps.map(Some), |edit| !edit.is_code);
         self.worker(blame, steps);
         Ok(())
     }
@@ -589,6 +592,7 @@ impl<'a> Search<'a> {
             self.definition(blame, change);
         }
         self.snapshots(blame, [None, None], None)?;
+        self.edits(blame, [None, None], |edit| edit.is_code);
         self.commit(blame, [None, None]);
         Ok(())
     }
@@ -876,6 +880,32 @@ impl<'a> Search<'a> {
             )?;
         }
         Ok(())
+    }
+
+    /// Adds the files of which a snapshot may not have the version that a step found.
+    fn edits(
+        &mut self,
+        blame: Blame<'_>,
+        steps: [Option<&NodeRecord>; 2],
+        is_selected: fn(&ProjectEdit) -> bool,
+    ) {
+        for (side, step) in self.sides.into_iter().zip(steps) {
+            let context = &side.record.context;
+            let mut edits = match step {
+                Some(step) => context.edits_of(step),
+                None => context.project_edits.iter().collect(),
+            };
+            edits.retain(|edit| is_selected(edit));
+            for path in ProjectEdit::names(edits).into_iter().map(Path::new) {
+                if self.results.written.contains(&TracedPath::new(path)) {
+                    continue;
+                }
+                let name = display_path(path);
+                let sentence = format!("{name} changed during {}", side.record.run_id);
+                self.causes
+                    .note(blame, CauseKind::NotComparable, &name, sentence);
+            }
+        }
     }
 
     /// The patterns of `put`, each with the directory of its step.

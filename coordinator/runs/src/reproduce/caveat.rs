@@ -29,6 +29,8 @@ pub(super) enum Caveat {
     /// The step failed, and the inputs of the original are unknown.
     UnknownInputs,
     ChangedInputs(String),
+    /// Inputs that changed during the original, which may have found other versions.
+    EditedInputs(String),
     ChangedCredentials(String),
     UncomparedCredentials(String),
     Network(String),
@@ -70,6 +72,7 @@ impl Caveat {
             | Caveat::UsedWorkingTree(_)
             | Caveat::NotRestored(_)
             | Caveat::MissingInputs(_)
+            | Caveat::EditedInputs(_)
             | Caveat::UnknownInputs
             | Caveat::NoRecordedResult
             | Caveat::Outdated(_)
@@ -105,6 +108,7 @@ impl Caveat {
             Caveat::MissingInputs(_) => "missing_inputs",
             Caveat::OtherStdout => "stdout",
             Caveat::ChangedInputs(_) => "changed_inputs",
+            Caveat::EditedInputs(_) => "edited_inputs",
             Caveat::ChangedCredentials(_) | Caveat::UncomparedCredentials(_) => "credentials",
             Caveat::Network(_) => "network",
             Caveat::Environment(_) => "environment",
@@ -158,6 +162,9 @@ impl fmt::Display for Caveat {
             ),
             Caveat::ChangedInputs(files) => {
                 write!(f, "found other inputs than the original: {files}")
+            }
+            Caveat::EditedInputs(files) => {
+                write!(f, "read {files}, which changed during the original run")
             }
             Caveat::ChangedCredentials(files) => {
                 write!(f, "used today's {files}, which has changed")

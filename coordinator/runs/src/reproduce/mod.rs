@@ -15,7 +15,7 @@ use std::path::Path;
 
 use dagmar_api::{ReproduceRequest, ReproducedCode, StartMode, StartedRun};
 use dagmar_common::artifact::PathPattern;
-use dagmar_common::context::{FreshDirectory, Reproduction, RunContext};
+use dagmar_common::context::{FreshDirectory, ProjectEdit, Reproduction, RunContext};
 use dagmar_common::data::display_path;
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::{self, Graph};
@@ -187,7 +187,7 @@ fn restore_recorded(
     let graph = submission.decode_graph()?;
     let run = &record.run_id;
     let context = &mut submission.context;
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(edited_code_warning(record));
     let ran_in_copies = context.code_snapshot.is_some();
     if ran_in_copies && code_snapshots::pin_steps(context, archive.run_log()?)? {
         warnings.push(format!(
@@ -229,6 +229,19 @@ fn restore_recorded(
     }
     warnings.extend(files.install(backend, recording, &graph, context)?);
     Ok(warnings)
+}
+
+fn edited_code_warning(record: &RunRecord) -> Option<String> {
+    let edits = record.context.project_edits.iter();
+    let names = ProjectEdit::names(edits.filter(|edit| edit.is_code));
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "{} changed during {}, so its steps may have run other code than was recorded",
+        list(names.into_iter().map(sanitize)),
+        record.run_id
+    ))
 }
 
 /// Adds the recorded input files to a submission with newer code, and returns warnings.
@@ -345,6 +358,7 @@ pub(crate) fn restore_for_retry(
             .push("  of kept steps that were not traced, only the artifacts are there".to_owned());
     }
 
+    warnings.extend(edited_code_warning(&recording.record));
     warnings.extend(files.install(backend, recording, &graph, &mut submission.context)?);
     if let Some(outside) = OutsideFiles::of(backend, recording, None)? {
         warnings.extend(outside.install(backend, &mut submission.context)?);

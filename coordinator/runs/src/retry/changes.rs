@@ -6,12 +6,13 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::cache_status::CacheStatus;
+use dagmar_common::context::ProjectEdit;
 use dagmar_common::data::{self, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, MapItems, Task};
@@ -113,6 +114,8 @@ pub(crate) fn find(
         snapshot: snapshot.as_deref(),
         snapshots,
         changed_sources: HashMap::new(),
+        source_files: HashMap::new(),
+        edited_code: BTreeSet::new(),
         changed_variables: HashMap::new(),
         changed_inputs: BTreeMap::new(),
         used_values: BTreeMap::new(),
@@ -149,6 +152,9 @@ struct StepReview<'a> {
     snapshot: Option<&'a Tree>,
     snapshots: Snapshots<'a>,
     changed_sources: HashMap<(&'a Task, Option<Digest>), bool>,
+    source_files: HashMap<(&'a Task, Option<Digest>), Vec<PathBuf>>,
+    /// The code of which steps without a trace may have run any version.
+    edited_code: BTreeSet<&'a str>,
     /// By the hash of the recorded variables.
     changed_variables: HashMap<(&'a Task, Digest), Vec<KeyPart>>,
     changed_inputs: BTreeMap<Arc<str>, Vec<PlanReason>>,
@@ -198,7 +204,22 @@ impl<'a> StepReview<'a> {
 
         let root = self.tree.map(|tree| tree.root());
         self.findings.changed_files = changed_files(record, &earlier, snapshot, written, root);
+        self.list_reverted_code(written);
         Ok(())
+    }
+
+    /// An edit that was undone shows in no snapshot.
+    fn list_reverted_code(&mut self, written: &WriteIndex) {
+        let files = &mut self.findings.changed_files;
+        for path in self.edited_code.iter().rev().map(Path::new) {
+            let name = display_path(path);
+            let is_written = written.states_at(&TracedPath::new(path)).next().is_some();
+            if !is_written && files.iter().all(|file| file.name != name) {
+                let values =
+                    ["edited during the run", "restored"].map(|text| Some(text.to_owned()));
+                files.insert(0, Difference { name, values });
+            }
+        }
     }
 
     fn compare_graphs(
@@ -245,6 +266,8 @@ impl<'a> StepReview<'a> {
         if trace.is_none() && step.status == NodeStatus::Succeeded {
             self.findings.untraced.insert(wildcard_path(&step.path));
             self.earlier_snapshots.extend(root);
+            let edits = self.code_edits(step);
+            self.edited_code.extend(ProjectEdit::names(edits));
         }
         if self.scope == InvalidationScope::Definitions {
             return Ok(());
@@ -253,7 +276,10 @@ impl<'a> StepReview<'a> {
         let mut reasons = Vec::from_iter(self.changed_image(step, task));
         match &trace {
             Some(trace) => reasons.extend(self.check_trace(step, task, trace, root)?),
-            None => reasons.extend(self.changed_source(task, root)?),
+            None => match self.changed_source(task, root)? {
+                Some(reason) => reasons.push(reason),
+                None => reasons.extend(self.unknown_source(step, task, root)?),
+            },
         }
 
         if !reasons.is_empty() {
@@ -306,6 +332,37 @@ impl<'a> StepReview<'a> {
             .entry((task, root))
             .or_insert_with(compare);
         Ok(has_changed.then(|| PlanReason::SourceChanged(name.to_owned())))
+    }
+
+    fn code_edits(&self, step: &NodeRecord) -> Vec<&'a ProjectEdit> {
+        let mut edits = self.run.record.context.edits_of(step);
+        edits.retain(|edit| edit.is_code);
+        edits
+    }
+
+    fn unknown_source(
+        &mut self,
+        step: &NodeRecord,
+        task: &'a Task,
+        root: Option<Digest>,
+    ) -> Result<Option<PlanReason>, Error> {
+        let edits = self.code_edits(step);
+        if edits.is_empty() {
+            return Ok(None);
+        }
+        let (Some(name), Some(snapshot)) = (step_source::name(task), self.snapshots.get(root)?)
+        else {
+            return Ok(None);
+        };
+
+        let files = self
+            .source_files
+            .entry((task, root))
+            .or_insert_with(|| step_source::files(task, &snapshot));
+        let is_edited = files
+            .iter()
+            .any(|file| edits.iter().any(|edit| edit.covers(file)));
+        Ok(is_edited.then(|| PlanReason::SourceUnknown(name.to_owned())))
     }
 
     fn check_trace(

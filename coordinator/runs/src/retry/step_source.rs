@@ -53,6 +53,28 @@ pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSo
     false
 }
 
+/// The files of a snapshot that may have the source of a task, with the targets of links.
+pub(super) fn files(task: &Task, snapshot: &Tree) -> Vec<PathBuf> {
+    let directory = working_directory(task);
+    let mut paths = match &task.function {
+        Function::Process(TaskCommand::Python(function)) => {
+            let (module, _) = function.module_and_name().unwrap_or_default();
+            module_files(snapshot, &directory, module)
+        }
+        Function::Process(TaskCommand::Notebook(notebook)) => {
+            vec![without_dots(&directory.join(&notebook.path))]
+        }
+        _ => Vec::new(),
+    };
+
+    let targets: Vec<PathBuf> = paths
+        .iter()
+        .filter_map(|path| snapshot.follow_links(path))
+        .collect();
+    paths.extend(targets);
+    paths
+}
+
 /// The file of a module in the step's directory. If there is none, `sys.path` decides, so every
 /// file with that name counts.
 pub(crate) fn module_files(snapshot: &Tree, directory: &Path, module: &str) -> Vec<PathBuf> {

@@ -64,13 +64,15 @@ pub(super) fn of_task(
     // A file that was edited after the snapshot is stored with the trace.
     let edited = load(trace.and_then(|trace| trace.input_files))?;
     let credentials = CredentialPaths::of([*graph]);
+    let edits = record.context.edits_of(step);
     let files = paths.iter().filter_map(|path| {
         // Links are not followed, because they can lead to credential files.
         let mut versions = [&snapshot, &edited]
             .into_iter()
             .filter_map(|tree| tree.get(path)?.content());
-        let content = versions.find(|content| {
-            trace.is_none_or(|trace| read_hash(trace, path) == Some(content.hash))
+        let content = versions.find(|content| match trace {
+            Some(trace) => read_hash(trace, path) == Some(content.hash),
+            None => !edits.iter().any(|edit| edit.is_code && edit.covers(path)),
         })?;
         (!credentials.contains(path) && !is_private_state(path)).then_some((path, content))
     });

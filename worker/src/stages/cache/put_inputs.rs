@@ -139,7 +139,7 @@ fn written_state<'w>(writes: &'w [Write], path: &TracedPath) -> Option<&'w FileS
 fn is_input(inputs: &[Input], path: &TracedPath) -> bool {
     let rest = &inputs[inputs.partition_point(|input| input.path < *path)..];
     let mut same = rest.iter().take_while(|input| input.path == *path);
-    // A module may have come from the snapshot instead of the disk.
+    // A module counts by its fingerprint, not by the bytes that `put` stores.
     same.any(|input| !matches!(input.observed, Observation::Module(_)))
 }
 

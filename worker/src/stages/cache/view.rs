@@ -72,13 +72,6 @@ impl FileView for StepView<'_> {
         Some(names)
     }
 
-    fn module(&self, path: &TracedPath) -> Option<FileState> {
-        self.trial
-            .workspaces
-            .module_state(self.trial.start, path)
-            .or_else(|| self.state(path))
-    }
-
     fn source(&self, path: &TracedPath, hash: Digest) -> Option<Vec<u8>> {
         let on_disk = run_as::impersonate(|| self.files.source(path, hash));
         on_disk

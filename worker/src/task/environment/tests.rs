@@ -427,7 +427,7 @@ fn reserved_variables_are_never_inherited() {
             "DAGMAR_CHECKPOINT",
             "DAGMAR_DATA_SOCKET",
             "DAGMAR_DATA_TOKEN",
-            "DAGMAR_SNAPSHOT",
+            "DAGMAR_IN_COPY",
         ];
         let count = usize::from(!others.contains(&name) && !of_attempt.contains(&name));
         assert_eq!(matching.len(), count, "{name}: {matching:?}");

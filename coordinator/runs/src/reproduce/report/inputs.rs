@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use dagmar_common::context::ProjectEdit;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::NodeStatus;
@@ -60,6 +61,7 @@ struct Baseline<'a> {
     trace: Option<&'a Trace>,
     shared: Rc<SharedInputs>,
     snapshot: Rc<Tree>,
+    edits: Vec<&'a ProjectEdit>,
     /// Whether the step may have read what an earlier attempt of it has left.
     was_repeated: bool,
     has_same_salt: bool,
@@ -73,6 +75,7 @@ enum Finding {
     NotRestored,
     NotRecorded,
     Missing,
+    Edited,
     Changed,
     ChangedCredentials,
     UncomparedCredentials,
@@ -232,6 +235,10 @@ impl<'a> InputAudit<'a> {
             return Some(Finding::Contaminated);
         }
 
+        if self.was_edited(input, baseline) {
+            return Some(Finding::Edited);
+        }
+
         let suspicion = match self.in_working_tree(path) {
             Some((root, relative)) => self.examine_working_tree(root, relative, observed, baseline),
             None if path.is_in_project() => self.examine_project(input, baseline),
@@ -241,6 +248,16 @@ impl<'a> InputAudit<'a> {
         let is_expected = self.with_changes && path.is_in_project();
         let is_changed = !is_expected && baseline.has_observed(input) == Some(false);
         suspicion.or(is_changed.then_some(Finding::Changed))
+    }
+
+    /// Whether the original may have read a version of a project file that this step did not get.
+    fn was_edited(&self, input: &Input, baseline: &Baseline<'_>) -> bool {
+        let path = input.path.as_path();
+        !self.with_changes
+            && baseline.edits.iter().any(|edit| edit.covers(path))
+            && baseline.snapshot.get(path).is_some()
+            && !self.results.contains(path)
+            && baseline.has_observed(input) != Some(true)
     }
 
     /// The data beside the working tree that a step has looked for beside the fresh directory.
@@ -385,6 +402,9 @@ impl<'a> InputAudit<'a> {
         let snapshot = self.snapshots.get(root)?.unwrap_or_default();
 
         Ok(Baseline {
+            edits: original.map_or_else(Vec::new, |step| {
+                self.old.record.context.edits_of(&step.node)
+            }),
             trace,
             shared: self.shared(trace)?,
             snapshot,
@@ -454,6 +474,7 @@ impl Finding {
             Finding::NotRestored => Caveat::NotRestored(paths),
             Finding::NotRecorded => Caveat::NotRecorded(paths),
             Finding::Missing => Caveat::MissingInputs(paths),
+            Finding::Edited => Caveat::EditedInputs(paths),
             Finding::Changed => Caveat::ChangedInputs(paths),
             Finding::ChangedCredentials => Caveat::ChangedCredentials(paths),
             Finding::UncomparedCredentials => Caveat::UncomparedCredentials(paths),

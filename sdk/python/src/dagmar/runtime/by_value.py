@@ -156,11 +156,6 @@ def _code(arguments: tuple[Any, ...], file: str, source: str) -> CodeType:
     code = CodeType(*arguments).replace(co_filename=file)
     if source:
         _register_source(code.co_filename, source)
-        if sys.excepthook is sys.__excepthook__ and sys.version_info < (3, 13):
-            # The default hook takes the source lines from files only.
-            from traceback import print_exception
-
-            sys.excepthook = print_exception
     return code
 
 

@@ -170,14 +170,6 @@ def request(subject: str, name: str, receive: Receiver) -> list[Any]:
             time.sleep(_RECONNECT_DELAY)
 
 
-def request_once(message: dict[str, Any], name: str, receive: Receiver) -> list[Any]:
-    """Like `request`, but a process that has outlived its run gets no replies."""
-    try:
-        return _exchange(message, name, receive) if has_worker() else []
-    except _DisconnectedError:
-        return []
-
-
 def _exchange(message: dict[str, Any], name: str, receive: Receiver) -> list[Any]:
     while (results := _try_exchange(message, name, receive)) is None:
         time.sleep(_BUSY_DELAY)

@@ -19,8 +19,6 @@ if __name__ == "__main__":
     main()
 elif __name__ == "__mp_main__":
     # `multiprocessing` has started a new interpreter, with the step's search path.
-    from dagmar.runtime import snapshot, tracing
+    from dagmar.runtime import tracing
 
-    snapshot.activate()
-    if tracing.IS_TRACED:
-        tracing.watch_items()
+    tracing.set_up_process()

@@ -11,7 +11,7 @@ import os
 import sys
 import time
 
-from dagmar.runtime import calls, parameters, runner, snapshot, tracing, usage
+from dagmar.runtime import calls, parameters, runner, tracing, usage
 from dagmar.runtime.parameters import ENVIRONMENT, FS_CODEC, INPUTS
 
 _SOCKET = 3
@@ -102,7 +102,6 @@ class _Process:
     def reset(self, has_failed: bool) -> None:
         """Undoes what a step has changed for itself."""
         parameters.reset()
-        snapshot.end_step()
         if self._variables != ENVIRONMENT:
             for name in {*ENVIRONMENT, *self._variables}:
                 if ENVIRONMENT.get(name) != self._variables.get(name):

@@ -143,7 +143,7 @@ def _is_private(path: str) -> bool:
         return False
     if (checkpoint := attempt.checkpoint_directory()) and staging.is_inside(path, checkpoint):
         return True
-    is_in_copy = b"DAGMAR_SNAPSHOT" not in ENVIRONMENT
+    is_in_copy = b"DAGMAR_IN_COPY" in ENVIRONMENT
     is_in_copy = is_in_copy and staging.is_inside(os.path.realpath(path), os.getcwd())
     # The clock of files lags behind by up to one tick.
     is_new = os.stat(path).st_ctime_ns >= attempt.began_ns - 10_000_000

@@ -22,7 +22,6 @@ from dagmar.runtime import (
     parameters,
     preload,
     results,
-    snapshot,
     tracing,
 )
 from dagmar.runtime.parameters import ENVIRONMENT, INPUTS
@@ -78,9 +77,7 @@ def set_up_process(target: str, aliases: str) -> None:
     global has_started
     sys.argv = [target]
     _use_environment()
-    snapshot.activate()
-    if tracing.IS_TRACED:
-        tracing.watch_items()
+    tracing.set_up_process()
     _enter_project()
     if aliases:
         from dagmar.compat.aliases import install_aliases
@@ -120,8 +117,8 @@ def run_step(
         # The default hook prints the exception's own traceback, not its third argument.
         error.__traceback__ = _user_frames(error.__traceback__)
         print_error = sys.excepthook
-        if print_error is sys.__excepthook__ and snapshot.has_changed_sources():
-            # The default hook takes the source lines from the files.
+        if print_error is sys.__excepthook__ and "dagmar.runtime.by_value" in sys.modules:
+            # The default hook takes source lines from files, which code from a cell does not have.
             from traceback import print_exception as print_error
         print_error(type(error), error, error.__traceback__)
         sys.exit(1)

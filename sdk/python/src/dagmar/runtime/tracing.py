@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from typing import Any
 
-from dagmar.runtime.startup._dagmar_imports import announce
+from dagmar.runtime.startup import _dagmar_imports
+from dagmar.runtime.startup._dagmar_imports import announce, read
 
 #: A constant, because a traced step is never forked from a warm interpreter.
 IS_TRACED = os.environ.get("DAGMAR_TRACED") == "1"
 
-_ITEMS_VARIABLE = "MAGNUS_MAP_VARIABLE"
-_PROGRAM_EVENTS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn")
 #: A longer name could make the path of an announcement too long.
 _NAME_BYTES_MAX = 1024
 
@@ -30,7 +28,21 @@ _OWN_VARIABLES = (
 _ANNOUNCED: set[str] = set()
 _CALLED: set[str] = set()
 
+#: The source of each imported project module, by its `__file__`.
+_SOURCES: dict[str, bytes] = {}
+
 _is_resident = False
+
+
+def set_up_process() -> None:
+    """Makes the project's modules count by their fingerprints. Call it before they are imported."""
+    if not IS_TRACED:
+        return
+    # Python has loaded that module under its plain name, unless it ignores `PYTHONPATH`.
+    imports: Any = sys.modules.get("_dagmar_imports", _dagmar_imports)
+    imports.install()
+    imports.read_project_module = _read_module
+    _quote_warnings_from_memory()
 
 
 def ignore_next_call() -> None:
@@ -50,12 +62,6 @@ def value(name: str) -> None:
 
 def all_values() -> None:
     announce(b"values")
-
-
-def module(path: str, source: bytes) -> None:
-    from hashlib import sha256
-
-    announce(b"module/" + sha256(source).hexdigest().encode() + os.fsencode(path))
 
 
 def called(function: object) -> None:
@@ -104,20 +110,32 @@ def _announce_own_files() -> None:
         own(path)
 
 
-def watch_items() -> None:
-    """Announces the items of the enclosing maps when the step or its programs can read them."""
-    names = list(json.loads(os.environ.get(_ITEMS_VARIABLE, "{}")))
-    if not names:
-        return
-    variable = (_ITEMS_VARIABLE, _ITEMS_VARIABLE.encode())
-    environ: Any = type(os.environ)
-    get = environ.__getitem__
+def _read_module(path: str) -> bytes:
+    from hashlib import sha256
 
-    def get_and_announce(self: object, key: str | bytes) -> Any:
-        if key == variable[isinstance(key, bytes)]:
-            for name in names:
-                value(name)
-        return get(self, key)
+    # This lookup is observed, so a missing file is an input.
+    real_path = os.path.realpath(path)
+    ignore_next_call()
+    source, _ = read(path)
+    announce(b"module/" + sha256(source).hexdigest().encode() + os.fsencode(real_path))
+    _SOURCES[path] = source
+    return source
 
-    environ.__getitem__ = get_and_announce
-    sys.addaudithook(lambda event, _: event in _PROGRAM_EVENTS and os.getenv(_ITEMS_VARIABLE))
+
+def _quote_warnings_from_memory() -> None:
+    """Python would read the line of a warning from its file, which makes all its bytes count."""
+    import warnings
+
+    original = warnings.formatwarning
+
+    def formatwarning(
+        message: Any, category: Any, filename: str, lineno: int, line: str | None = None
+    ) -> str:
+        if line is None and filename in _SOURCES:
+            from importlib.util import decode_source
+
+            lines = decode_source(_SOURCES[filename]).split("\n")
+            line = "".join(lines[lineno - 1 : lineno])
+        return original(message, category, filename, lineno, line)
+
+    warnings.formatwarning = formatwarning

@@ -16,8 +16,6 @@ from itertools import takewhile
 from types import CodeType, ModuleType
 from typing import Any
 
-from dagmar.runtime import snapshot
-
 #: The source and the code of each module, by name.
 _COMPILED: dict[str, tuple[bytes, CodeType]] = {}
 
@@ -55,18 +53,16 @@ def _is_current(name: str, path: str) -> bool:
     try:
         fd = posix.open(path, os.O_RDONLY)
         try:
-            is_same = os.read(fd, len(source) + 1) == source
-            is_recent = snapshot.is_recent(os.fstat(fd).st_ctime_ns)
+            return os.read(fd, len(source) + 1) == source
         finally:
             os.close(fd)
     except OSError:
         return False
-    return is_same and not (is_recent and snapshot.replacement(path) not in (None, source))
 
 
 class _PrecompiledLoader(machinery.SourceFileLoader):
     def get_code(self, fullname: str) -> CodeType:
-        snapshot.SOURCES[self.path], code = _COMPILED[self.name]
+        _, code = _COMPILED[self.name]
         _imp._fix_co_filename(code, self.path)  # type: ignore[attr-defined]
         return code
 

@@ -22,7 +22,7 @@ import os
 import sys
 from typing import NoReturn
 
-from dagmar.runtime import preload, runner, snapshot, usage
+from dagmar.runtime import preload, runner, usage
 from dagmar.runtime.forkserver import child, hazards, reseed, warmup
 from dagmar.runtime.forkserver.import_guard import ImportGuard, MissingModules, WatchedPath
 
@@ -50,9 +50,6 @@ def main(baseline: set[str], directory: str) -> NoReturn:
         control.sendall(b"\0")
         recorded, sources = preload.read(preload_file)
         _reopen_streams()
-        if project:
-            # Before the imports, as in a cold start.
-            snapshot.install()
         missing, hazard = _import_modules(recorded, preload_file)
         hazard = hazard or hazards.shared_resources(_CONTROL_FD)
         if not hazard and not project:

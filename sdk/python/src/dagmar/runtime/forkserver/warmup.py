@@ -10,7 +10,7 @@ from collections.abc import Callable
 from importlib.machinery import PathFinder
 
 import dagmar
-from dagmar.runtime import parameters, preload, runner, snapshot
+from dagmar.runtime import parameters, preload, runner
 from dagmar.runtime.forkserver import child, precompiled, reseed
 
 try:
@@ -84,7 +84,6 @@ def _run_dummy_steps(state: child.ProcessState) -> None:
         parameters.reset()
         sys.argv, sys.path[:] = argv, search_path
     runner.has_started = False
-    snapshot.SOURCES.clear()
     gc.unfreeze()
     os.chdir(directory)
     os.environb.pop(b"PWD")

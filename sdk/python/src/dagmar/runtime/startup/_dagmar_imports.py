@@ -1,6 +1,7 @@
 """Makes the system calls of an import show what it depends on, and nothing else.
 
-`worker/tracer/src/lib.rs` lists the announcements.
+`worker/tracer/src/lib.rs` lists the announcements. `docs/guides/python-steps.md` lists what this
+changes in the interpreter (decision 0108).
 """
 
 import _imp
@@ -30,6 +31,12 @@ _HAS_FLAGS = hasattr(_imp, "source_hash")
 _TIMESTAMP = b"\0\0\0\0" if _HAS_FLAGS else b""
 _UNCHECKED_HASH, _CHECKED_HASH = b"\1\0\0\0", b"\3\0\0\0"
 
+#: Reads the source of a project module. Only the SDK sets it, in the process of a function or a
+#: notebook. In any other Python a module is an ordinary input.
+read_project_module: "Callable[[str], bytes] | None" = None
+
+_is_installed = False
+
 
 def announce(message: bytes) -> None:
     """Sends a message to the tracer, if there is one."""
@@ -37,46 +44,31 @@ def announce(message: bytes) -> None:
 
 
 def install() -> None:
-    """Patches the import system of this process, once."""
-    if getattr(machinery.FileFinder._fill_cache, "__module__", "") == __name__:
+    """Adapts the import system of this process, once."""
+    global _is_installed
+    if _is_installed:
         return
+    _is_installed = True
     if getattr(sys, "pycache_prefix", None):
         # The tracer recognizes bytecode by the name `__pycache__`.
         sys.pycache_prefix, sys.dont_write_bytecode = None, True
-    machinery.FileFinder._fill_cache = _fill_cache
-    for finder in sys.path_importer_cache.values():
-        if isinstance(finder, machinery.FileFinder):
-            _fill_cache(finder)
+
+    # A loader of our own would miss `spec_from_file_location`, and with it editable packages.
     machinery.SourceFileLoader.get_code = _get_code
-    find_spec = machinery.PathFinder.find_spec
 
-    def find_and_patch(name: str, path: "Any" = None, target: "Any" = None) -> "Any":
-        spec = find_spec(name, path, target)
-        # Packages such as setuptools have their own copy of the backport.
-        if name == "importlib.metadata" or name.rpartition(".")[2] == "importlib_metadata":
-            after_import(spec, _patch_metadata)
-        return spec
-
-    machinery.PathFinder.find_spec = staticmethod(find_and_patch)
-    if "importlib.metadata" in sys.modules:
-        _patch_metadata(sys.modules["importlib.metadata"])
-    if "site" not in sys.modules and not sys.flags.no_site:
-        sys.setprofile(_patch_site)
-
-
-def after_import(spec: "Any", patch: "Callable[[Any], None]") -> None:
-    """Calls `patch` with the module of `spec` once that has run."""
-    loader = getattr(spec, "loader", None)
-    # Other loaders can serve several modules.
-    if isinstance(loader, (machinery.SourceFileLoader, machinery.SourcelessFileLoader)):
-        execute = loader.exec_module
-
-        def exec_module(module: "Any") -> None:
-            vars(loader).pop("exec_module", None)
-            execute(module)
-            patch(module)
-
-        loader.exec_module = exec_module
+    hook = FileFinder.path_hook(
+        (machinery.ExtensionFileLoader, _imp.extension_suffixes()),
+        (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES),
+        (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
+    )
+    # It takes the place of Python's own hook, which is the last one with its name.
+    for index in reversed(range(len(sys.path_hooks))):
+        if getattr(sys.path_hooks[index], "__name__", "") == hook.__name__:
+            sys.path_hooks[index] = hook
+            break
+    sys.path_importer_cache.clear()
+    if hasattr(sys, "addaudithook"):
+        sys.addaudithook(_audit)
 
 
 # Directory listings
@@ -93,42 +85,39 @@ class _Entries:
         return is_name and posix.access(self._prefix + name, posix.F_OK)
 
 
-def _fill_cache(finder: "Any") -> None:
-    finder._path_cache = _Entries(finder.path or ".")
+class FileFinder(machinery.FileFinder):  # type: ignore[misc]
+    """Looks up the candidates for a module instead of listing their directory."""
+
+    def _fill_cache(self) -> None:
+        self._path_cache = _Entries(self.path or ".")
 
 
-def _patch_metadata(module: "Any") -> None:
-    search_path = getattr(module, "FastPath", None)
-    if search_path is None or not hasattr(search_path, "children"):
+def _audit(event: str, arguments: "tuple[Any, ...]") -> None:
+    if event == "os.listdir":
+        try:
+            _announce_listing(sys._getframe(1), arguments[0])
+        except Exception:
+            # An error would fail the listing. Without an announcement, all of it is an input.
+            pass
+
+
+def _announce_listing(caller: "FrameType", directory: "Any") -> None:
+    """Tells the tracer if Python looks only for path files or for package metadata."""
+    module = caller.f_globals["__name__"]
+    function = caller.f_code.co_name
+    # Packages such as setuptools have their own copy of the backport.
+    is_metadata = module == "importlib.metadata" or module.endswith("importlib_metadata")
+    if module == "site" and function == "addsitedir":
+        subject = b"path-files"
+    # In an egg, the metadata has another name.
+    elif is_metadata and function == "children" and not str(directory).lower().endswith(".egg"):
+        subject = b"packages"
+    else:
         return
-    list_children = search_path.children
 
-    def children(self: "Any") -> "Any":
-        root = str(self.root or ".")
-        # After a failed listing the announcement would apply to another one. In an egg, the
-        # metadata has another name.
-        if not root.lower().endswith(".egg") and posix.access(root + "/.", posix.R_OK):
-            announce(b"packages")
-        return list_children(self)
-
-    search_path.children = children
-
-
-def _patch_site(frame: "FrameType", event: str, _: object) -> None:
-    """A profiler, because `site` lists its directories before its import returns."""
-    if event != "call" or frame.f_globals.get("__name__") != "site":
-        return
-    add_directory = frame.f_globals.get("addsitedir")
-    if add_directory is None:
-        return
-    sys.setprofile(None)
-
-    def addsitedir(sitedir: "Any", *args: "Any", **kwargs: "Any") -> "Any":
-        if posix.access(f"{sitedir}/.", posix.R_OK):
-            announce(b"path-files")
-        return add_directory(sitedir, *args, **kwargs)
-
-    frame.f_globals["addsitedir"] = addsitedir
+    # After a failed listing the announcement would apply to another one.
+    if posix.access(f"{directory}/.", posix.R_OK):
+        announce(subject)
 
 
 # Bytecode
@@ -148,10 +137,14 @@ def read(path: str) -> "tuple[bytes, stat_result]":
 
 def _get_code(loader: "Any", fullname: str) -> "CodeType":
     """Python trusts bytecode that has the size of its source and the same second as its mtime."""
-    path = loader.get_filename(fullname)
-    is_standard = type(loader) is machinery.SourceFileLoader
-    code = _library_code(path) if is_standard and is_library(path) else None
-    return code or checked_code(loader, path, loader.get_data(path), is_standard)
+    path = posix.fspath(loader.get_filename(fullname))
+    if type(loader) is not machinery.SourceFileLoader:
+        # A subclass may transform the source.
+        return _checked_code(loader, path, loader.get_data(path), uses_cache=False)
+    if is_library(path):
+        return _library_code(path) or _checked_code(loader, path, loader.get_data(path))
+    read_source = read_project_module or loader.get_data
+    return _checked_code(loader, path, read_source(path))
 
 
 def _library_code(path: str) -> "CodeType | None":
@@ -168,7 +161,7 @@ def _library_code(path: str) -> "CodeType | None":
     return _load(bytecode, header, path) if source.st_mtime_ns < compiled.st_mtime_ns else None
 
 
-def checked_code(loader: "Any", path: str, source: bytes, uses_cache: bool) -> "CodeType":
+def _checked_code(loader: "Any", path: str, source: bytes, uses_cache: bool = True) -> "CodeType":
     """The code of exactly this source. In `__pycache__` it is identified by the source's hash."""
     compile_source: Callable[[bytes, str], CodeType] = loader.source_to_code
     if not (uses_cache and _HAS_FLAGS):

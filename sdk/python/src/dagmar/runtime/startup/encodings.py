@@ -5,7 +5,7 @@ import sys
 try:
     __import__("_dagmar_imports").install()
 except Exception:
-    # Without the patches a step only has more inputs.
+    # Without the hooks a step only has more inputs.
     pass
 
 # Python 2 clears the globals of a module that is no longer referenced.

@@ -6,7 +6,7 @@ try:
     # Needed where `encodings` is built in.
     __import__("_dagmar_imports").install()
 except Exception:
-    # Without the patches a step only has more inputs.
+    # Without the hooks a step only has more inputs.
     pass
 
 sys.path[:] = [entry for entry in sys.path if entry != __file__.rpartition("/")[0]]

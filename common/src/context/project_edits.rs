@@ -1,0 +1,95 @@
+//! The files in which the working tree of a run may have differed from its snapshot (decision 0108).
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use prost::Message as _;
+
+use super::{ProjectEdit, RunContext};
+use crate::record::{AttemptRecord, AttemptStatus, NodeRecord};
+use crate::time::WallTime;
+
+/// Code and other files each get this much, so that the outputs of steps cannot displace code.
+const EDITS_BYTES_MAX: usize = 16 << 10;
+
+impl ProjectEdit {
+    /// Whether the edit may concern this file.
+    pub fn covers(&self, path: &Path) -> bool {
+        self.path.is_empty() || self.path == path.to_string_lossy()
+    }
+
+    pub fn name(&self) -> &str {
+        if self.path.is_empty() {
+            "(other files)"
+        } else {
+            &self.path
+        }
+    }
+
+    /// The distinct names of some edits, those of code first.
+    pub fn names<'a>(edits: impl IntoIterator<Item = &'a ProjectEdit>) -> Vec<&'a str> {
+        let mut code = BTreeSet::new();
+        let mut others = BTreeSet::new();
+        for edit in edits {
+            if edit.is_code {
+                code.insert(edit.name());
+            } else {
+                others.insert(edit.name());
+            }
+        }
+        code.iter()
+            .chain(others.difference(&code))
+            .copied()
+            .collect()
+    }
+
+    fn overlaps(&self, attempt: &AttemptRecord) -> bool {
+        let is_running = attempt.status == AttemptStatus::Running;
+        let ended_at = attempt.started_at.plus(attempt.duration);
+        let has_begun = is_running || self.since.is_none_or(|since| since < ended_at);
+        has_begun && self.until.is_none_or(|until| attempt.started_at <= until)
+    }
+}
+
+impl RunContext {
+    /// Records an edit since the latest snapshot. Returns false if it was known.
+    pub fn add_edit(&mut self, mut edit: ProjectEdit) -> bool {
+        let mut bytes = edit.encoded_len();
+        for known in &self.project_edits {
+            if known.is_code != edit.is_code {
+                continue;
+            }
+            if known.until.is_none() && known.covers(Path::new(&edit.path)) {
+                return false;
+            }
+            bytes += known.encoded_len();
+        }
+
+        if bytes > EDITS_BYTES_MAX {
+            edit.path.clear();
+        }
+        self.project_edits.push(edit);
+        true
+    }
+
+    /// Records that the edits so far do not concern attempts that start after this time.
+    pub fn end_edits(&mut self, until: WallTime) {
+        for edit in &mut self.project_edits {
+            edit.until.get_or_insert(until);
+        }
+    }
+
+    /// The edits that an attempt may have seen.
+    pub fn edits_during(&self, attempt: &AttemptRecord) -> Vec<&ProjectEdit> {
+        let edits = self.project_edits.iter();
+        edits.filter(|edit| edit.overlaps(attempt)).collect()
+    }
+
+    /// The edits that the last attempt of a step may have seen.
+    pub fn edits_of(&self, step: &NodeRecord) -> Vec<&ProjectEdit> {
+        match step.attempts.last() {
+            Some(attempt) => self.edits_during(attempt),
+            None => Vec::new(),
+        }
+    }
+}

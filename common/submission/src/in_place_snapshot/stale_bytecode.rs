@@ -1,0 +1,56 @@
+//! Removes bytecode that would make Python run other code than the snapshot has.
+//!
+//! Python trusts bytecode that names the size of its source and the second of its mtime. It misses
+//! an edit within that second, as when a script changes a constant between two short runs.
+
+use std::collections::BTreeSet;
+use std::fs::{self, Metadata};
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use dagmar_storage::regular_file;
+
+/// `files` are relative to `root`, and sorted.
+pub(super) fn remove(root: &Path, files: &[(PathBuf, Metadata)]) {
+    let directories: BTreeSet<&Path> = files
+        .iter()
+        .filter(|(path, _)| path.extension().is_some_and(|extension| extension == "py"))
+        .filter_map(|(path, _)| path.parent())
+        .collect();
+    for directory in directories {
+        let Ok(entries) = fs::read_dir(root.join(directory).join("__pycache__")) else {
+            continue;
+        };
+        for bytecode in entries.flatten().map(|entry| entry.path()) {
+            let Some(source) = source_path(directory, &bytecode) else {
+                continue;
+            };
+            if let Ok(index) = files.binary_search_by(|(path, _)| path.cmp(&source))
+                && hides_edit(&bytecode, &files[index].1).unwrap_or(false)
+            {
+                // In a read-only project, a step behaves as it does by hand.
+                let _ = fs::remove_file(bytecode);
+            }
+        }
+    }
+}
+
+fn source_path(directory: &Path, bytecode: &Path) -> Option<PathBuf> {
+    let name = bytecode.file_name()?.to_str()?;
+    let (module, _tag) = name.strip_suffix(".pyc")?.split_once('.')?;
+    Some(directory.join(format!("{module}.py")))
+}
+
+/// Whether Python trusts the bytecode, although the source was written after it.
+fn hides_edit(bytecode: &Path, source: &Metadata) -> io::Result<bool> {
+    if fs::symlink_metadata(bytecode)?.modified()? > source.modified()? {
+        return Ok(false);
+    }
+
+    // After the magic number come the flags, the mtime and the size (PEP 552).
+    let mut header = [0; 16];
+    regular_file::open(bytecode)?.read_exact(&mut header)?;
+    let trusted = [0, source.mtime() as u32, source.len() as u32].map(u32::to_le_bytes);
+    Ok(header.ends_with(trusted.as_flattened()))
+}
