@@ -11,11 +11,15 @@ parameters:
   greeting: Hello
   people: [Ada, Grace, Edsger]
 
+# The variables of your shell that steps get, here and on a cluster. The others are withheld, apart
+# from basics such as PATH. Values are recorded with the run, so list passwords under `secrets`.
+pass_env: [PLACE]
+
 steps:
   # A command is a script for /bin/sh. If any line fails, the step fails.
   prepare:
     command: |
-      echo "getting ready on $(uname -s)"
+      echo "getting ready on ${PLACE:-$(uname -s)}"
       # Write outputs for later steps to this file, one name=value per line.
       echo "opening=$greeting and welcome" >> "$DAGMAR_OUTPUT"
 

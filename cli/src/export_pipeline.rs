@@ -11,7 +11,7 @@ use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
 use dagmar_standalone::exported::{ExportPlan, ExportStore};
 use dagmar_storage::files;
 use dagmar_submission::code_snapshot::{self, CodeSnapshot};
-use dagmar_submission::run_context;
+use dagmar_submission::{pass_env, run_context};
 use serde_json::json;
 
 use crate::exit::Exit;
@@ -60,6 +60,7 @@ pub fn export(
         .export(request)
         .map_err(|unsupported| unsupported_error(source, engine, &unsupported))?;
     report_ignored_keys(session, engine, &decoded);
+    pass_env::report_stored(compiled, &session.notices());
 
     let output = output.unwrap_or(Path::new(engine.output_file()));
     files::replace(&session.project.root().join(output), workflow.as_bytes())?;

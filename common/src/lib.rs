@@ -12,6 +12,7 @@ pub mod error;
 pub mod footprint;
 pub mod graph;
 pub mod host_environment;
+pub mod host_variables;
 pub mod ids;
 pub mod json_list;
 pub mod json_scan;

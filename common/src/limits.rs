@@ -74,6 +74,10 @@ pub const SCRIPT_BYTES_MAX: usize = 127 << 10;
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
 /// All variables in the `env` of a step; more is rejected by the compiler.
 pub const ENV_BYTES_MAX: usize = 256 << 10;
+/// The names in all `pass_env` of a pipeline.
+pub const PASSED_VARIABLES_MAX: usize = 256;
+/// Those names together with their values.
+pub const PASSED_BYTES_MAX: usize = 64 << 10;
 /// The entries of `ignore_env` for one step; more are rejected by the compiler.
 pub const IGNORED_VARIABLES_MAX: usize = 256;
 /// One entry of `ignore_env`; a longer one is rejected by the compiler.

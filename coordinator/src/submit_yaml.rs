@@ -61,6 +61,11 @@ fn compile_with(
                 "the request has neither a pipeline nor a graph",
             )
             .with_help("set `pipeline` to the YAML text of a pipeline"))
+        } else if !request.pass_env.is_empty() {
+            Err(
+                Error::new(Code::Usage, "`pass_env` cannot be used with `graph`")
+                    .with_help("set `pipeline` instead; a graph has the values in its tasks"),
+            )
         } else {
             check_graph(&request.graph, evaluator)?;
             request.context = context.to_bytes();
@@ -75,6 +80,7 @@ fn compile_with(
             .map(|parameter| (parameter.name, parameter.json))
             .collect(),
         allows_missing_parameters: purpose == Purpose::Template,
+        pass_env: std::mem::take(&mut request.pass_env).into_iter().collect(),
     };
     let compiled = evaluator.run(&job, &NoBlobs)?;
 

@@ -306,12 +306,16 @@ fn executor_config(settings: &EmbeddedConfig, mutexes: &Path) -> ExecutorConfig 
     config.mutexes = Some(mutexes.to_owned());
     config.terminal = live_directory::terminal(&settings.directory);
 
-    if let Some(working_tree) = &settings.working_tree
-        && let Some(path) = python_path::redirected(working_tree, &settings.project)
-    {
-        let environment = &mut config.environment;
-        environment.retain(|(name, _)| name != python_path::VARIABLE);
-        environment.push((python_path::VARIABLE.into(), path));
+    if let Some(working_tree) = &settings.working_tree {
+        python_path::redirect(&mut config, working_tree);
+    }
+
+    // The step of an exported run has no shell around it, and keeps the variables of its container.
+    if settings.share.is_none() {
+        config.pass_env.withhold_shell(&config.environment);
+    }
+    if config.terminal.is_some() {
+        config.pass_env.withheld.retain(|name| name != "TERM");
     }
 
     match &settings.share {

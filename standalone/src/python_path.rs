@@ -1,30 +1,48 @@
 //! Makes Python import the project's packages from a fresh directory, although `pip install -e` or
 //! `PYTHONPATH` point to the working tree.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{env, fs};
 
-pub(crate) const VARIABLE: &str = "PYTHONPATH";
+use dagmar_worker::executor::process::ExecutorConfig;
 
-/// The search path for steps that run in `directory`; None if the inherited one will do.
-pub(crate) fn redirected(working_tree: &Path, directory: &Path) -> Option<OsString> {
-    let working_tree = working_tree.canonicalize().ok()?;
+const VARIABLE: &str = "PYTHONPATH";
 
-    let inherited = paths_in(VARIABLE);
-    let mut paths: Vec<PathBuf> = inherited
-        .iter()
-        .map(|path| counterpart(path, &working_tree, directory).unwrap_or_else(|| path.clone()))
-        .collect();
-    paths.extend(
-        editable_dirs()
-            .iter()
-            .filter_map(|path| counterpart(path, &working_tree, directory)),
-    );
-    if paths == inherited {
-        return None;
+/// Makes steps import from their own directory what they would import from the working tree.
+pub(crate) fn redirect(config: &mut ExecutorConfig, working_tree: &Path) {
+    let Ok(working_tree) = working_tree.canonicalize() else {
+        return;
+    };
+    let directory = config.directory.clone();
+    let editable = editable_dirs();
+    let redirect = move |path: &OsStr| redirected(path, &editable, &working_tree, &directory);
+
+    let inherited = env::var_os(VARIABLE).unwrap_or_default();
+    let path = redirect(&inherited);
+    if path != inherited {
+        config.environment.retain(|(name, _)| name != VARIABLE);
+        config.environment.push((VARIABLE.into(), path));
     }
-    env::join_paths(&paths).ok()
+    config.pass_env.redirect_python_path = Some(Arc::new(redirect));
+}
+
+/// The search path for steps that run in `directory`.
+fn redirected(
+    original: &OsStr,
+    editable: &[PathBuf],
+    working_tree: &Path,
+    directory: &Path,
+) -> OsString {
+    let mut paths = Vec::new();
+    for path in paths_in(original) {
+        paths.push(counterpart(&path, working_tree, directory).unwrap_or(path));
+    }
+    for path in editable {
+        paths.extend(counterpart(path, working_tree, directory));
+    }
+    env::join_paths(&paths).unwrap_or_else(|_| original.to_owned())
 }
 
 /// The copy in `directory` of a directory in the canonical `working_tree`, if it exists.
@@ -40,7 +58,7 @@ fn counterpart(path: &Path, working_tree: &Path, directory: &Path) -> Option<Pat
 
 /// The source directories of the editable packages of the first Python in `PATH`.
 fn editable_dirs() -> Vec<PathBuf> {
-    let programs = paths_in("PATH")
+    let programs = paths_in(&env::var_os("PATH").unwrap_or_default())
         .into_iter()
         .find(|dir| dir.join("python3").exists());
     let libraries = programs
@@ -76,11 +94,11 @@ fn mapped_dirs(finder: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-fn paths_in(variable: &str) -> Vec<PathBuf> {
-    let value = env::var_os(variable).filter(|value| !value.is_empty());
-    value
-        .map(|value| env::split_paths(&value).collect())
-        .unwrap_or_default()
+fn paths_in(list: &OsStr) -> Vec<PathBuf> {
+    if list.is_empty() {
+        return Vec::new();
+    }
+    env::split_paths(list).collect()
 }
 
 fn entries(directory: &Path) -> Vec<PathBuf> {

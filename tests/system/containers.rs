@@ -39,7 +39,8 @@ steps:
       export DAGMAR_PRM_second=two
       echo n=4 > $DAGMAR_OUTPUT
   outside: {needs: [inside], container: false, command: 'cat made; echo "$second $n $OUTSIDE"'}
-  fails: {needs: [outside], command: 'exit 3'}
+  passed: {pass_env: [OUTSIDE], command: 'test -n "$OUTSIDE"'}
+  fails: {needs: [outside, passed], command: 'exit 3'}
 "#;
 
 /// A private container engine, which is stopped on drop.

@@ -58,10 +58,14 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
     let source = source::collect(session, "compile", arguments.file.as_deref(), &parameters)?;
 
     // Parameter values are supplied when the graph is run.
-    let source = PipelineSource {
+    let mut source = PipelineSource {
         is_graph_only: true,
         ..source
     };
+    // So are passed variables, unless another engine runs it.
+    if arguments.to == CompileTarget::Graph {
+        source.read_variable = None;
+    }
     let compiled = source.compile().map_err(Failure::Rejected)?;
     session.print_warnings(&compiled.warnings);
     let output = match (arguments.to, &arguments.output) {

@@ -192,14 +192,19 @@ fn load_source(
     builder: &SubmissionBuilder<'_>,
     arguments: &RunArguments,
 ) -> Result<(PipelineSource, Option<RecordedStep>), Failure> {
+    let mut earlier_run = None;
     let (mut source, recorded_step) = match (&arguments.from, &arguments.step) {
         (None, _) => (pipeline_source(session, arguments, None)?, None),
-        (Some(from), None) => (source_from_run(session, arguments, from)?, None),
+        (Some(from), None) => {
+            let run = earlier_run.insert(session.resolve_run("run --from", from)?);
+            (source_from_run(session, arguments, run)?, None)
+        }
         (Some(from), Some(step)) => {
             let mut source = pipeline_source(session, arguments, None)?;
             let Reference { run, path, attempt } = Reference::parse(&format!("{from}/{step}"))?;
             let path = path.unwrap_or_default();
             let recorded = builder.inherit_step_inputs(&mut source, &run, &path, attempt)?;
+            earlier_run = Some(recorded.run.clone());
             (source, Some(recorded))
         }
     };
@@ -208,7 +213,10 @@ fn load_source(
     if let Some(time) = arguments.scheduled_time {
         source.scheduled_time = Some(time.into());
     }
-    builder.load(&mut source)?;
+    match &earlier_run {
+        Some(run) => builder.load_like(&mut source, run)?,
+        None => builder.load(&mut source)?,
+    }
 
     // With `--step`, `-p` may also set the step's arguments and the outputs of other steps, which
     // the pipeline does not declare as parameters.
@@ -292,10 +300,9 @@ fn dry_run(
 fn source_from_run(
     session: &Session,
     arguments: &RunArguments,
-    from: &str,
+    run: &RunId,
 ) -> Result<PipelineSource, Error> {
-    let run = session.resolve_run("run --from", from)?;
-    let record = session.service.run_log(&run)?.record;
+    let record = session.service.run_log(run)?.record;
     let mut source = if arguments.file.is_none() && arguments.command.is_empty() {
         session
             .submission_builder()

@@ -82,7 +82,7 @@ fn install(
         parameters,
     );
 
-    // This shell's variables are not available to a scheduled run.
+    // The parameters in this shell's variables are not available to a scheduled run.
     source.environment.clear();
     source.is_template = true;
     session.python.load(&mut source)?;
@@ -104,7 +104,8 @@ fn install(
 
     let name = schedules::name_for(root, argument);
     let arguments = run_arguments(parameters);
-    let hints = schedules::install(&name, root, &pipeline.context, &schedule, arguments)?;
+    let hints = schedules::install(&name, root, &pipeline, &schedule, arguments)?;
+    dagmar_submission::pass_env::report_stored(&pipeline, &session.notices());
     let next = render::next_time(&schedule, clock::wall());
     print_line(format!("scheduled {file}, next run on {next}"))?;
     for hint in hints.iter() {

@@ -6,7 +6,7 @@ use clap::Args;
 use dagmar_api::{RunLog, RunLogEntries, collect_metrics};
 use dagmar_common::context::{ProjectEdit, RunContext};
 use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::graph::decode;
+use dagmar_common::graph::{decode, has_pass_env};
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunState, RunSummary, display};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
@@ -253,6 +253,12 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         lines.push(format!("  result      {result}"));
     }
     lines.extend(eta_line(session, target, &summary)?);
+    if has_pass_env(&graph) == Ok(true)
+        && let Ok(graph) = decode(&graph)
+    {
+        let path = target.path.as_deref();
+        lines.extend(render::pass_env::lines(&graph, path, context, screen));
+    }
     lines.push(String::new());
 
     lines.extend(step_lines(steps, &graph, target, screen));

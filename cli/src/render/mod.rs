@@ -21,6 +21,7 @@ pub mod members;
 pub mod metric_rows;
 pub mod metrics;
 pub mod namespaces;
+pub mod pass_env;
 pub mod pipeline_help;
 pub mod pipelines;
 pub mod plan;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::error::escape_invisible;
-use dagmar_common::graph::{CacheDefaults, Graph, SecretSource, ValueDefaults};
+use dagmar_common::graph::{CacheDefaults, Graph, PassedVariables, SecretSource, ValueDefaults};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::value::Value;
 
@@ -35,6 +35,7 @@ pub fn compile_section(
     executor: Option<Plugin>,
     cache_defaults: CacheDefaults,
     value_defaults: ValueDefaults,
+    pass_env: Option<PassedVariables>,
 ) -> Result<Graph, SectionError> {
     // JSON escapes some characters as surrogate pairs, which YAML does not accept.
     let text = value
@@ -50,6 +51,7 @@ pub fn compile_section(
     report.is_dynamic = true;
     report.cache_defaults = cache_defaults;
     report.value_defaults = value_defaults;
+    report.inherited_variables = pass_env;
     let compiled = finish(&source, report);
     let Some(mut graph) = compiled.graph else {
         return Err(SectionError::Invalid(compiled.diagnostics));
@@ -105,6 +107,7 @@ mod tests {
             None,
             CacheDefaults::default(),
             Default::default(),
+            None,
         )
     }
 
@@ -174,6 +177,7 @@ mod tests {
                 None,
                 CacheDefaults::default(),
                 ValueDefaults::default(),
+                None,
             )
         };
 

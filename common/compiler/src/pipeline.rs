@@ -1,6 +1,7 @@
 //! Compiles a pipeline together with its parameters and its configuration files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use dagmar_common::context::{PythonPipeline, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
     self, CacheDefaults, CompositeMode, Function, Graph, LocalCapacity, PYTHON_PATH_VARIABLE,
-    SCHEDULED_TIME_PARAMETER, TaskCommand,
+    PassEnvError, PassedVariables, SCHEDULED_TIME_PARAMETER, TaskCommand,
 };
 use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
@@ -40,6 +41,11 @@ pub struct PipelineSource {
     pub values: Map<String, Json>,
     /// Names and values of the `*_PRM_*` variables.
     pub environment: Vec<(String, String)>,
+    /// Reads the variables of `pass_env`. None: a compiled graph keeps its values, and any other
+    /// pipeline gets none.
+    pub read_variable: Option<fn(&str) -> Option<OsString>>,
+    /// The values that an earlier run had for those variables that are not set now.
+    pub recorded_variables: BTreeMap<String, String>,
     /// See [`ParameterSources::inherited`].
     pub inherited: Vec<(Arc<str>, Value)>,
     /// See [`ParameterSources::converted`].
@@ -77,6 +83,8 @@ pub struct CompiledPipeline {
     pub step_count: usize,
     /// Sorted by name.
     pub parameters: Vec<(Arc<str>, Value)>,
+    /// The variables of all steps; None if no step has `pass_env`.
+    pub passed: Option<PassedVariables>,
     /// The data that the parameters name, until it is stored.
     pub given_data: Vec<GivenData>,
     pub warnings: Diagnostics,
@@ -134,9 +142,13 @@ impl PipelineSource {
         if diagnostics.has_errors() {
             return Err(diagnostics);
         }
-        let (Some(graph), Some(mut parameters)) = (compiled.graph, values) else {
+        let (Some(mut graph), Some(mut parameters)) = (compiled.graph, values) else {
             return Err(diagnostics);
         };
+        if let Err(error) = self.bind_variables(&mut graph) {
+            let found = Diagnostics::file_error(DiagnosticCode::Variable, error.to_string(), None);
+            return Err(found.merge(diagnostics));
+        }
 
         let given_data = GivenData::find_all(&graph.parameters, &parameters);
         let mut context = RunContext {
@@ -157,6 +169,7 @@ impl PipelineSource {
             graph: graph::encode(&graph).into(),
             step_count: graph.step_count(),
             parameters,
+            passed: graph.passed_variables(),
             given_data,
             warnings: diagnostics,
             partition_notice,
@@ -166,6 +179,15 @@ impl PipelineSource {
             has_nested_artifacts: !graph.composites.is_empty()
                 && graph.tasks.iter().any(|task| !task.catalog.is_empty()),
         })
+    }
+
+    fn bind_variables(&self, graph: &mut Graph) -> Result<(), PassEnvError> {
+        let Some(read) = self.read_variable else {
+            return Ok(());
+        };
+        let recorded = &self.recorded_variables;
+        graph
+            .bind_passed_variables(|name| read(name).or_else(|| recorded.get(name).map(Into::into)))
     }
 
     /// Fails only if the pipeline itself cannot be read.

@@ -9,8 +9,8 @@ use super::map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapIt
 use super::{
     Backoff, Branch, CacheDefaults, CachePolicy, Catalog, Composite, CompositeMode, DynamicSection,
     ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter,
-    ParameterKind, ParameterKinds, Placement, PythonEnvironment, PythonFunction, PythonPin,
-    Resources, Return, ReturnKind, Section, Shell, StepArgument, StepDescription, Task,
+    ParameterKind, ParameterKinds, PassedVariables, Placement, PythonEnvironment, PythonFunction,
+    PythonPin, Resources, Return, ReturnKind, Section, Shell, StepArgument, StepDescription, Task,
     TaskCommand, TaskEnvironment, ValueConversion, ValueDefaults, secrets,
 };
 use crate::ids::{Digest, SectionNo};
@@ -333,6 +333,11 @@ fn task_to_wire(task: &Task) -> wire::Task {
             .cloned()
             .map(variable_to_wire)
             .collect(),
+        pass_env: task
+            .environment
+            .pass_env
+            .as_ref()
+            .map(PassedVariables::to_wire),
         working_dir: task.environment.working_dir.clone().unwrap_or_default(),
         container: task.environment.container.clone().unwrap_or_default(),
         executor: task.environment.executor.as_ref().map(Plugin::to_string),
@@ -572,6 +577,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
                 .into_iter()
                 .map(|entry| (entry.name, entry.value))
                 .collect(),
+            pass_env: message.pass_env.map(PassedVariables::from_wire),
             working_dir: non_empty(message.working_dir),
             container: non_empty(message.container),
             executor: message.executor.map(plugin_from_wire).transpose()?,
@@ -731,6 +737,7 @@ fn mode_to_wire(mode: &CompositeMode) -> wire::composite::Mode {
             executor,
             cache_defaults,
             value_defaults,
+            pass_env,
             sections,
         } => Mode::Dynamic(wire::Dynamic {
             parameter: parameter.clone(),
@@ -743,6 +750,7 @@ fn mode_to_wire(mode: &CompositeMode) -> wire::composite::Mode {
             trace: cache_defaults.trace,
             convert_values: value_defaults.conversion.to_key(),
             python_values: value_defaults.python_values.clone(),
+            pass_env: pass_env.as_ref().map(PassedVariables::to_wire),
         }),
         CompositeMode::Conditional {
             parameter,
@@ -827,6 +835,7 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
                 conversion: ValueConversion::from_key(dynamic.convert_values),
                 python_values: dynamic.python_values,
             },
+            pass_env: dynamic.pass_env.map(PassedVariables::from_wire),
             executor: dynamic.executor.map(plugin_from_wire).transpose()?,
             secrets: {
                 let secrets = dynamic.secrets.map(secrets::from_wire).transpose()?;

@@ -5,7 +5,10 @@
 
 use std::borrow::Cow;
 
-use super::{CacheDefaults, FailureAllowance, MapItems, SecretSource, StepArgument, ValueDefaults};
+use super::{
+    CacheDefaults, FailureAllowance, MapItems, PassedVariables, SecretSource, StepArgument,
+    ValueDefaults,
+};
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
 
@@ -51,6 +54,7 @@ pub enum CompositeMode {
         executor: Option<Plugin>,
         cache_defaults: CacheDefaults,
         value_defaults: ValueDefaults,
+        pass_env: Option<PassedVariables>,
         sections: Vec<DynamicSection>,
     },
     /// One frame: the branch named like the value of `parameter`. The last branch is the default if

@@ -172,8 +172,12 @@ fn verify_mode(mode: &CompositeMode) -> Result<(), &'static str> {
             arguments,
             secrets: source,
             cache_defaults,
+            pass_env,
             ..
         } => {
+            if let Some(passed) = pass_env {
+                passed.verify()?;
+            }
             if let Some(cache) = &cache_defaults.cache {
                 cache.verify()?;
             }
@@ -271,6 +275,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     }
 
     verify_environment(environment)?;
+    verify_pass_env(task)?;
     secrets::verify(secrets)?;
     if !returns
         .iter()
@@ -291,6 +296,21 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     verify_exclusion(task)?;
     if resources.cpu_millis == 0 {
         return Err("the CPU request is zero");
+    }
+    Ok(())
+}
+
+fn verify_pass_env(task: &Task) -> Result<(), &'static str> {
+    let Some(passed) = &task.environment.pass_env else {
+        return Ok(());
+    };
+    passed.verify()?;
+
+    // Only its own secrets, because a generated section can add to those of other steps.
+    for secret in task.secrets.exposed() {
+        if passed.holder_of(&task.secrets.source, secret).is_some() {
+            return Err("`pass_env` lists a secret");
+        }
     }
     Ok(())
 }
@@ -462,6 +482,8 @@ fn verify_argv(argv: &[String]) -> Result<(), &'static str> {
 fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str> {
     let TaskEnvironment {
         env,
+        // `verify_pass_env` checks it, together with the secrets.
+        pass_env: _,
         working_dir,
         container,
         python,

@@ -18,6 +18,7 @@ mod map;
 mod merge;
 mod name_rules;
 mod parameter;
+mod pass_env;
 mod path;
 mod placement;
 mod rank;
@@ -53,6 +54,7 @@ pub use name_rules::{
     is_pool_name,
 };
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
+pub use pass_env::{PassEnvError, PassedVariables, has_pass_env};
 pub use path::{PathComponent, is_inside};
 pub use placement::{
     GPUS, LIFETIME, LocalCapacity, MEMORY, PLACEMENT_WILDCARD, Placement, RESOURCE_NAME_RULE,

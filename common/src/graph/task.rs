@@ -10,7 +10,8 @@ use serde_json::{Value as Json, json};
 use super::task_fields::FieldEffect::{Computation, Inherited, Input, Observation, Policy};
 use super::task_fields::{FieldList, TaskField, without_unset};
 use super::{
-    Backoff, CachePolicy, ParameterKind, Placement, PollPolicy, SecretLocation, StepArgument,
+    Backoff, CachePolicy, ParameterKind, PassedVariables, Placement, PollPolicy, SecretLocation,
+    StepArgument,
 };
 use crate::code_identity::PINNED_IMAGE_VARIABLE;
 use crate::plugin::Plugin;
@@ -251,6 +252,7 @@ impl Task {
         let TaskEnvironment {
             python,
             working_dir,
+            pass_env,
             // Placeholders differ between items, so the worker hashes a step's first `env`.
             env: _,
             // A task with either has no resident process.
@@ -274,7 +276,7 @@ impl Task {
             } = function;
             (path, interpreter, import_as, conversion).hash(hasher);
         }
-        (python, working_dir, secrets).hash(hasher);
+        (python, working_dir, pass_env, secrets).hash(hasher);
         (resources, amounts, self.is_traced()).hash(hasher);
     }
 }
@@ -371,9 +373,25 @@ fn describe_arguments<'t>(arguments: &'t [StepArgument], fields: &mut FieldList<
     }
 }
 
+fn describe_pass_env<'t>(passed: &'t PassedVariables, fields: &mut FieldList<'t>) {
+    // An empty `pass_env` must be listed: it withholds variables, unlike an absent one.
+    if passed.is_empty() {
+        fields.set(Computation, "pass_env", json!({}));
+    }
+    for (name, value) in passed.iter() {
+        fields.set_entry(
+            Computation,
+            "pass_env",
+            name,
+            Value::from_json(&json!(value)),
+        );
+    }
+}
+
 fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut FieldList<'t>) {
     let TaskEnvironment {
         env,
+        pass_env,
         working_dir,
         container,
         python,
@@ -394,6 +412,9 @@ fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut Field
             _ => Computation,
         };
         fields.set_entry(effect, "env", name, Value::text(value));
+    }
+    if let Some(passed) = pass_env {
+        describe_pass_env(passed, fields);
     }
     fields.set(Computation, "working_dir", json!(working_dir));
     fields.set(Input, "container", json!(container));
@@ -683,6 +704,8 @@ pub struct TaskEnvironment {
     /// Environment variables, sorted by name. They replace inherited ones and plain parameters.
     /// Each value is a [`crate::template::Template`].
     pub env: Vec<(String, String)>,
+    /// The only variables of the submitter that the task gets. None: a local task gets all.
+    pub pass_env: Option<PassedVariables>,
     /// The working directory, relative to that of the worker; None: the same.
     pub working_dir: Option<String>,
     /// The image of the container in which the process runs; None: it runs on the worker itself.
@@ -691,6 +714,16 @@ pub struct TaskEnvironment {
     pub python: Option<PythonEnvironment>,
     /// The plugin that launches the process. It is then also responsible for `container`.
     pub executor: Option<Plugin>,
+}
+
+impl TaskEnvironment {
+    /// The text that `env` has for a variable, or else its passed value.
+    pub fn variable(&self, name: &str) -> Option<&str> {
+        match self.env.iter().find(|(other, _)| other == name) {
+            Some((_, value)) => Some(value),
+            None => self.pass_env.as_ref()?.value(name),
+        }
+    }
 }
 
 /// A virtual environment, which the worker builds.

@@ -56,9 +56,13 @@ impl<'t> TaskField<'t> {
         }
     }
 
-    /// The name of the variable, if this is an entry of `env`.
+    /// The name of the variable, if this is an entry of `env` or `pass_env`.
     pub fn variable(&self) -> Option<&'t str> {
-        if self.key == "env" { self.entry } else { None }
+        if matches!(self.key, "env" | "pass_env") {
+            self.entry
+        } else {
+            None
+        }
     }
 }
 

@@ -16,7 +16,9 @@ use dagmar_integrations::sinks::mlflow_tracker;
 
 use crate::data_parameters::DataMode;
 use crate::python::PythonLoader;
-use crate::{ProjectDir, code_snapshot, git, in_place_conflicts, in_place_snapshot, run_names};
+use crate::{
+    ProjectDir, code_snapshot, git, in_place_conflicts, in_place_snapshot, pass_env, run_names,
+};
 
 /// Builds submissions for one service. It decides what differs between a directory and a cluster,
 /// such as whether steps need a snapshot of the code.
@@ -159,6 +161,14 @@ impl<'a> SubmissionBuilder<'a> {
             self.notices.info(notice);
         }
 
+        // A cluster is not told which other variables the client has.
+        let withholds = pipeline.passed.is_some() && self.service.shares_working_tree();
+        let shell_variables = if withholds {
+            pass_env::shell_variables()
+        } else {
+            Vec::new()
+        };
+
         Ok(Submission {
             request: new_request_id()?,
             is_id_generated: run.is_none(),
@@ -166,6 +176,7 @@ impl<'a> SubmissionBuilder<'a> {
             tag: self.options.tag.clone(),
             context: RunContext {
                 jobs: self.options.jobs,
+                shell_variables,
                 ..run_context(self.project, &pipeline)
             },
             graph: pipeline.graph,

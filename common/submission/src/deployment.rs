@@ -4,7 +4,7 @@ use dagmar_common::error::Error;
 use dagmar_common::record::Submission;
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
 
-use crate::{SubmissionBuilder, code_snapshot};
+use crate::{SubmissionBuilder, code_snapshot, pass_env};
 
 /// Prepares a source for deployment, before it is loaded. Parameters may be missing, and those in
 /// the environment are dropped: a variable of one shell must not end up in every future run.
@@ -46,6 +46,7 @@ impl SubmissionBuilder<'_> {
         explicit.extend(source.given_values().into_keys());
         explicit.sort();
         explicit.dedup();
+        pass_env::report_stored(&pipeline, &self.notices);
         self.with_code(pipeline)
     }
 }

@@ -22,6 +22,7 @@ pub mod deployment;
 pub mod git;
 mod in_place_conflicts;
 pub mod in_place_snapshot;
+pub mod pass_env;
 pub mod pipeline_files;
 mod project_dir;
 mod project_files;

@@ -154,6 +154,7 @@ fn request(source: &PipelineSource, pipeline: &PythonPipeline) -> Json {
         .filter(|(_, value)| run_result::is_pickle(value));
     json!({ "pickled": pickled.map(|(name, _)| &**name).collect::<Json>(), "file": source.file.to_string_lossy(),
         "name": pipeline.name,
+        "variables": source.recorded_variables,
         "module": pipeline.module,
         "search_path": pipeline.search_path,
         "parameters": given.collect::<Json>(),

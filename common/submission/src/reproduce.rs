@@ -35,7 +35,7 @@ impl SubmissionBuilder<'_> {
             None => self.pipeline_of_run(record, overrides)?,
         };
         source::inherit_parameters(&mut source, record, |_, _| true);
-        builder.load(&mut source)?;
+        builder.load_like(&mut source, &record.run_id)?;
         let pipeline = builder
             .compile(&source)
             .map_err(RetryRequestError::Invalid)?;

@@ -271,7 +271,9 @@ impl SubmissionBuilder<'_> {
             let parameter = declared.iter().find(|parameter| parameter.name == name);
             parameter.and_then(|parameter| parameter.default.as_ref()) != Some(value)
         });
-        let loaded = builder.load(&mut source).map_err(RetryRequestError::Other);
+        let loaded = builder
+            .load_like(&mut source, &record.run_id)
+            .map_err(RetryRequestError::Other);
         let pipeline = loaded
             .and_then(|()| builder.compile(&source).map_err(RetryRequestError::Invalid))
             .inspect_err(|_| {

@@ -140,6 +140,7 @@ pub fn pipeline(project: &ProjectDir, file: PipelineFile, overrides: Overrides) 
             .or_else(|| setting("PARAMETERS_FILE").map(PathBuf::from)),
         arguments: overrides.parameters,
         environment: environment(),
+        read_variable: Some(|name| std::env::var_os(name)),
         configuration: configuration(project, overrides.configuration_file.as_deref()),
         ..PipelineSource::default()
     }

@@ -1,11 +1,13 @@
 //! All work whose cost a submitter, a viewer or a step controls, and that accounting cannot bound.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, CacheDefaults, ParameterKind, SecretSource, ValueDefaults};
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::{
+    self, CacheDefaults, Graph, ParameterKind, PassedVariables, SecretSource, ValueDefaults,
+};
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value::{self, ReadText, ValueBudget};
 use dagmar_common::lease::truncate_reason;
@@ -76,6 +78,8 @@ pub struct CompilePipeline {
     /// The names and the JSON of the given parameters.
     pub parameters: Vec<(String, String)>,
     pub allows_missing_parameters: bool,
+    /// The values of the variables that the pipeline lists.
+    pub pass_env: BTreeMap<String, String>,
 }
 
 #[derive(Encode, Decode)]
@@ -125,14 +129,28 @@ impl Job for CompilePipeline {
 
         let diagnostics = compiled.diagnostics.merge(initial.diagnostics);
         match (compiled.graph, initial.values) {
-            (Some(graph), Some(parameters)) if !diagnostics.has_errors() => Ok(EncodedPipeline {
-                graph: graph::encode(&graph),
-                name: graph.name,
-                parameters,
-            }),
+            (Some(mut graph), Some(parameters)) if !diagnostics.has_errors() => {
+                bind_variables(&mut graph, &self.pass_env)?;
+                Ok(EncodedPipeline {
+                    graph: graph::encode(&graph),
+                    name: graph.name,
+                    parameters,
+                })
+            }
             _ => Err(rejection_error(&diagnostics)),
         }
     }
+}
+
+fn bind_variables(graph: &mut Graph, values: &BTreeMap<String, String>) -> Result<(), Error> {
+    let listed = graph.passed_variables().unwrap_or_default();
+    if let Some(name) = values.keys().find(|name| !listed.contains(name)) {
+        let message = format!("the pipeline does not pass the variable {}", sanitize(name));
+        return Err(Error::new(Code::Usage, message).with_help("list it under `pass_env`"));
+    }
+    graph
+        .bind_passed_variables(|name| values.get(name).map(Into::into))
+        .map_err(|error| Error::new(Code::Usage, error.to_string()))
 }
 
 /// All errors at once, one line each.
@@ -166,6 +184,7 @@ pub struct CompileSection {
     pub executor: Option<Plugin>,
     pub cache_defaults: CacheDefaults,
     pub value_defaults: ValueDefaults,
+    pub pass_env: Option<PassedVariables>,
 }
 
 impl Job for CompileSection {
@@ -187,6 +206,7 @@ impl Job for CompileSection {
             self.executor.clone(),
             self.cache_defaults.clone(),
             self.value_defaults.clone(),
+            self.pass_env.clone(),
         )
         .map_err(|error| invalid(&error.to_string()))?;
         Ok(graph::encode(&graph))

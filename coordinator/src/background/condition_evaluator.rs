@@ -355,6 +355,7 @@ fn evaluate_batch(
             executor,
             cache_defaults,
             value_defaults,
+            pass_env,
         } => {
             let job = CompileSection {
                 value: value.clone(),
@@ -363,6 +364,7 @@ fn evaluate_batch(
                 executor: executor.clone(),
                 cache_defaults: cache_defaults.clone(),
                 value_defaults: value_defaults.clone(),
+                pass_env: pass_env.clone(),
             };
             let graph = evaluator.run(&job, blobs);
             graph.map(|graph| vec![NodeDecision::Section(Payload::Inline(graph))])
@@ -488,6 +490,7 @@ mod tests {
             executor: None,
             cache_defaults: Default::default(),
             value_defaults: Default::default(),
+            pass_env: None,
         };
         [
             condition("params.large == 1"),

@@ -31,6 +31,7 @@ pub fn submit_request(submission: Submission) -> v1::SubmitRunRequest {
         use_cached_run_id: String::new(),
         transferred: None,
         blob: Vec::new(),
+        pass_env: Default::default(),
     }
 }
 

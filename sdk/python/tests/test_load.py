@@ -37,7 +37,7 @@ FLOW = """
 
 def load(project: Project, file: str, **request: Any) -> Any:
     defaults = {"name": "", "module": "", "search_path": None}
-    request = {"parameters": {}, "pickled": [], **request}
+    request = {"parameters": {}, "pickled": [], "variables": {}, **request}
     project.write(".exchange/request.json", json.dumps({**defaults, "file": file, **request}))
     project.python(SDK / "src/dagmar/client/load.py", ".exchange", env={"PYTHONPATH": ""})
     return json.loads(project.read(".exchange/reply.json"))

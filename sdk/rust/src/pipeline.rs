@@ -61,6 +61,12 @@ impl Pipeline {
         self.with("cache", policy)
     }
 
+    /// Gives all tasks these environment variables of the submitter, and withholds the others.
+    #[must_use]
+    pub fn pass_env<'a>(self, names: impl IntoIterator<Item = &'a str>) -> Self {
+        self.with("pass_env", Json::from_iter(names))
+    }
+
     /// Sets the default of [`Step::trace`] for all tasks.
     #[must_use]
     pub fn trace(self, is_traced: bool) -> Self {

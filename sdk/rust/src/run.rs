@@ -39,9 +39,10 @@ impl Pipeline {
     /// on any machine where the steps' programs are installed.
     pub fn compile(&self, file: &Path) -> Result<(), Error> {
         let project = ProjectDir::current()?;
-        // Parameter values are supplied when the graph is run.
+        // The values of parameters and passed variables are supplied when the graph is run.
         let pipeline = PipelineSource {
             is_graph_only: true,
+            read_variable: None,
             ..self.source(&project)
         }
         .compile()?;

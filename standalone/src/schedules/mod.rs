@@ -15,9 +15,8 @@ use std::process::{Command, Output};
 
 use dagmar_api::Notices;
 use dagmar_client::contexts::configuration_home;
-use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, Parameter};
+use dagmar_common::graph::{self, Parameter, PassedVariables};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::RunSummary;
 use dagmar_common::record::run_filter::ListRunsQuery;
@@ -51,7 +50,7 @@ pub struct LocalSchedule {
     time_zone: Option<String>,
     /// Arguments of `dagmar run` after the file.
     arguments: Vec<String>,
-    /// Variables that steps need to find their programs.
+    /// Variables that steps need to find their programs, and those of `pass_env`.
     environment: BTreeMap<String, String>,
 }
 
@@ -122,11 +121,11 @@ pub fn schedule_of(
 }
 
 /// Installs a schedule in systemd, or in cron if systemd is unavailable. At each due time, `dagmar
-/// run` gets the pipeline of `context` and `arguments`. Returns hints for the user.
+/// run` gets the file of `pipeline` and `arguments`. Returns hints for the user.
 pub fn install(
     name: &str,
     directory: &Path,
-    context: &RunContext,
+    pipeline: &CompiledPipeline,
     schedule: &Schedule,
     arguments: Vec<String>,
 ) -> Result<Vec<String>, Error> {
@@ -137,6 +136,10 @@ pub fn install(
             let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
             Some((name.to_owned(), value))
         });
+    let passed = pipeline.passed.iter().flat_map(PassedVariables::values);
+    let passed = passed.map(|(name, value)| (name.to_owned(), value.to_owned()));
+
+    let context = &pipeline.context;
     let suffix = context
         .python_pipeline
         .as_ref()
@@ -148,7 +151,7 @@ pub fn install(
         cron: schedule.cron.as_str().to_owned(),
         time_zone: schedule.time_zone.clone(),
         arguments,
-        environment: environment.collect(),
+        environment: environment.chain(passed).collect(),
     };
     let program = current_exe()?;
     local.save(name)?;

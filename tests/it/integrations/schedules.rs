@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use crate::support::project::{RunningCommand, TestProject};
-use crate::support::schedules::{NIGHTLY, dagmar, project};
+use crate::support::schedules::{NIGHTLY, command, dagmar, project};
 
 /// Keeps the crontab of the test in a file.
 const CRONTAB: &str = r#"#!/bin/sh
@@ -105,6 +105,24 @@ fn with_a_time_zone_the_command_checks_whether_it_is_due() {
 
     run_like_cron(&project, command);
     assert_eq!(project.read("told"), "ran\n");
+}
+
+#[test]
+fn a_schedule_keeps_the_passed_variables_of_its_installation() {
+    let project = project(
+        "
+pass_env: [MODEL]
+on: {schedule: '* * * * *'}
+steps: {tell: {command: 'echo $MODEL > told'}}",
+        &[("crontab", CRONTAB), ("systemctl", "#!/bin/sh\nexit 1\n")],
+    );
+    let mut install = command(&project, &["schedule", "install"]);
+    install.env("MODEL", "large");
+    assert_eq!(RunningCommand::start(install).wait().code, Some(0));
+
+    let table = project.read("tab");
+    run_like_cron(&project, table.trim_start_matches(['*', ' ']));
+    assert_eq!(project.read("told"), "large\n");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The environment of steps, end to end: `env`, `working_dir`, `shell`.
 
+use std::collections::BTreeMap;
+
 use crate::support::project::TestProject;
 
 const STEPS: &str = r#"
@@ -52,4 +54,26 @@ fn bash_fails_with_any_command_of_a_pipe() {
         "{}",
         run.err
     );
+}
+
+#[test]
+fn a_process_gets_each_variable_once() {
+    let project = TestProject::with(
+        "
+parameters: {MKL_NUM_THREADS: 5}
+steps: {a: {command: [env, '-0'], resources: {cpus: 2}}}",
+    );
+    let run = project.dagmar(&["run", "--run-id", "r", "--jobs", "2"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+
+    let printed = project.dagmar(&["logs", "r/a"]).out;
+    let mut variables = BTreeMap::new();
+    for (name, value) in printed
+        .split('\0')
+        .filter_map(|entry| entry.split_once('='))
+    {
+        assert_eq!(variables.insert(name, value), None, "{name} is set twice");
+    }
+    assert_eq!(variables["OMP_NUM_THREADS"], "2");
+    assert_eq!(variables["MKL_NUM_THREADS"], "5");
 }

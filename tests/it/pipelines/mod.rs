@@ -12,6 +12,7 @@ pub mod generated_sections;
 pub mod maps;
 pub mod mutexes;
 pub mod partitions;
+pub mod pass_env;
 pub mod path_locks;
 pub mod pools;
 pub mod python_values;

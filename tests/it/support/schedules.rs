@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 
@@ -26,11 +27,15 @@ pub fn project(pipeline: &str, programs: &[(&str, &str)]) -> TestProject {
 
 /// Runs a command with the project as the home directory.
 pub fn dagmar(project: &TestProject, arguments: &[&str]) -> CommandOutput {
+    RunningCommand::start(command(project, arguments)).wait()
+}
+
+pub fn command(project: &TestProject, arguments: &[&str]) -> Command {
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = project.command(arguments);
     command.env("PATH", format!("{}:{path}", project.path("bin").display()));
     command
         .env("HOME", project.path(""))
         .env_remove("XDG_CONFIG_HOME");
-    RunningCommand::start(command).wait()
+    command
 }

@@ -121,7 +121,7 @@ pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, ContainerError
 
     // Variables may hold secrets, so they are not passed as options: any user can read a command
     // line.
-    let passed = variables::of_step(&spec.variables);
+    let passed = variables::of_container(&spec.variables);
     command.envs(passed.map(|(name, value)| (format!("APPTAINERENV_{name}"), value)));
     // The whole process group gets SIGTERM, and this process must outlive the container.
     let _sigterm = signal(SignalKind::terminate()).map_err(ContainerError::SignalHandler)?;

@@ -62,7 +62,7 @@ pub enum Interrupt {
 impl ContainerProcess {
     /// `declared` are the variables to pass, besides the parameters and ours.
     pub fn of_step(declared: &BTreeSet<String>, argv: Vec<String>) -> ContainerProcess {
-        let env = variables::of_step(declared).map(|(name, value)| format!("{name}={value}"));
+        let env = variables::of_container(declared).map(|(name, value)| format!("{name}={value}"));
         let [run, step] =
             ["DAGMAR_RUN", "DAGMAR_STEP"].map(|name| env::var(name).unwrap_or_default());
         ContainerProcess {

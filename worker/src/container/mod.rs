@@ -26,6 +26,7 @@ use std::process::ExitCode;
 
 pub use brokered::{BROKER_VARIABLE, Grant, SERVE_ARGUMENT};
 use dagmar_common::code_identity;
+pub use dagmar_common::host_variables::ENGINE_VARIABLE;
 use engine::Engine;
 use error::ContainerError;
 pub use images::local_image_id;
@@ -37,9 +38,6 @@ use crate::task::start_failure::LAUNCH_FAILED_EXIT_CODE;
 
 /// The first argument that makes a program the client of a container.
 pub const ARGUMENT: &str = "__container";
-
-/// Chooses between an engine and Apptainer on a host that has both.
-pub const ENGINE_VARIABLE: &str = "DAGMAR_CONTAINER_ENGINE";
 
 /// Starts bash if the image has it, else sh. `$0` is the directory of the `step` program.
 const SHELL_SCRIPT: &str = r#"

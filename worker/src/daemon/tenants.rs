@@ -13,10 +13,10 @@ use std::{fs, io};
 use crossbeam_channel::Sender;
 use dagmar_client::connection::{AddressList, Credentials};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::host_variables;
 use dagmar_common::lease::TenantId;
 use dagmar_common::limits::{CACHE_BYTES_DEFAULT, TERMINATION_GRACE_PERIOD};
 use dagmar_common::namespace::{Granted, NAMESPACES_DIR, Namespace};
-use dagmar_common::trace_ids;
 use dagmar_storage::bucket::AllowedInputs;
 use dagmar_storage::files::create_private_dir;
 use dagmar_worker_core::WorkerIdentity;
@@ -332,46 +332,10 @@ fn environment(id: &TenantId, root: &Path, user: Option<&RunAs>) -> Vec<(OsStrin
 
 /// Tasks get a clean environment, with only those variables of the daemon that programs expect.
 fn inherited_variables() -> Vec<(OsString, OsString)> {
-    const INHERITED: [&str; 28] = [
-        "PATH",
-        "HOME",
-        "USER",
-        "LANG",
-        "LC_ALL",
-        "TZ",
-        "TMPDIR",
-        "DOCKER_HOST",
-        container::ENGINE_VARIABLE,
-        "APPTAINER_CACHEDIR",
-        "APPTAINER_TMPDIR",
-        "http_proxy",
-        "https_proxy",
-        "no_proxy",
-        "HTTP_PROXY",
-        "HTTPS_PROXY",
-        "NO_PROXY",
-        "SSL_CERT_FILE",
-        "SSL_CERT_DIR",
-        "REQUESTS_CA_BUNDLE",
-        "PIP_CERT",
-        // The headers for the collector stay here, since they hold its password.
-        trace_ids::ENDPOINT,
-        trace_ids::TRACES_ENDPOINT,
-        "OTEL_EXPORTER_OTLP_PROTOCOL",
-        "OTEL_SERVICE_NAME",
-        "OTEL_RESOURCE_ATTRIBUTES",
-        "OTEL_TRACES_EXPORTER",
-        "OTEL_SDK_DISABLED",
-    ];
-    let counts = thread_counts::own_environment()
-        .filter(|(name, _)| thread_counts::is_variable(name.as_encoded_bytes()));
-    variables(INHERITED).into_iter().chain(counts).collect()
-}
-
-/// The variables of this process that have one of these names.
-fn variables<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<(OsString, OsString)> {
-    names
-        .into_iter()
-        .filter_map(|name| Some((OsString::from(name), std::env::var_os(name)?)))
+    thread_counts::own_environment()
+        .filter(|(name, _)| {
+            name.to_str()
+                .is_some_and(host_variables::is_inherited_on_cluster)
+        })
         .collect()
 }

@@ -206,6 +206,7 @@ impl Tenant {
         mailbox.set_supervisor(runner.supervisor.mark().clone());
         stages.link_executor(ExecutorLink {
             inherited: config.inherited_variables(),
+            pass_env: config.pass_env.clone(),
             logs: Some(host.logs.clone()),
             has_terminal: config.terminal.is_some(),
             shared_python: config.shared_python.clone(),

@@ -20,6 +20,8 @@ pub(super) struct CommandLine {
     pub collects_exports: bool,
     /// The virtual environment in which the command runs.
     pub virtual_env: Option<VirtualEnvironment>,
+    /// Whether one of our launchers starts the command, and applies its deferred variables.
+    pub has_launcher: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +82,11 @@ pub(super) fn command_line(
         line = line.and_then(|line| line.prefixed_with(&environment.argv_prefix()));
     }
     let line = line.ok_or(InvalidCommand)?;
+    let has_builder = environment
+        .as_ref()
+        .is_some_and(|environment| !environment.is_built);
     Ok(CommandLine {
+        has_launcher: has_builder || report.is_some() || !launcher.is_empty(),
         virtual_env: environment,
         ..line
     })
@@ -152,6 +158,7 @@ fn base_command_line(
                 program,
                 collects_exports: false,
                 virtual_env: None,
+                has_launcher: false,
             })
         }
         TaskCommand::Notebook(notebook) => {
@@ -161,6 +168,7 @@ fn base_command_line(
                 program,
                 collects_exports: false,
                 virtual_env: None,
+                has_launcher: false,
             })
         }
         TaskCommand::Script { text, shell } => {
@@ -209,5 +217,6 @@ fn pack(argv: &[impl AsRef<str>], program: &str, collects_exports: bool) -> Opti
         program: program.to_owned(),
         collects_exports,
         virtual_env: None,
+        has_launcher: false,
     })
 }

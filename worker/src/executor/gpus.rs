@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use dagmar_common::graph::{GPUS, Task, amount_of};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{StartTrial, TenantId};
-use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::sync::lock;
+use dagmar_supervisor::variables::Variables;
 
 use crate::resources::VISIBLE_GPUS;
 
@@ -142,12 +142,12 @@ impl GpuAllocator {
     }
 
     /// Adds the variable that names the GPUs of a trial, unless its step sets that variable.
-    pub fn add_variable(&self, start: &StartTrial, additions: &mut PackedStrings) {
+    pub fn add_variable(&self, start: &StartTrial, additions: &mut Variables) {
         let declared = &start.task.environment.env;
         if let Some(gpus) = self.visible_to(start.fence)
             && !declared.iter().any(|(name, _)| name == VISIBLE_GPUS)
         {
-            additions.push_entry(VISIBLE_GPUS, gpus.as_bytes());
+            additions.set(VISIBLE_GPUS, gpus.as_bytes());
         }
     }
 

@@ -45,7 +45,8 @@ pub trait Executor {
     /// The program and arguments that are put in front of the command.
     ///
     /// This is called on the tenant's thread and must not block. Slow work belongs in the launcher,
-    /// which forwards output, exit code and SIGTERM for as long as the command runs.
+    /// which forwards output, exit code and SIGTERM for as long as the command runs. It also gives
+    /// the command its [deferred variables](dagmar_supervisor::variables).
     fn launcher(&self, launch: TaskLaunch<'_>) -> Vec<String>;
 }
 

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use dagmar_common::graph::{GPUS, MEMORY, amount_of};
 use dagmar_common::plugin::Plugin;
 use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
+use dagmar_supervisor::variables::{Variables, drop_deferred};
 use serde_json::{Value as Json, json};
 
 use super::{Executor, TaskLaunch};
@@ -65,7 +66,7 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     params["variables"] = variables::of_step(&declared)
         .map(|(name, _)| name)
         .collect();
-    params["command"] = command.into();
+    params["command"] = with_variables(command, &Variables::for_command()).into();
     params["run_id"] = env::var("DAGMAR_RUN")?.into();
     params["step"] = env::var("DAGMAR_STEP")?.into();
     let call = PluginCall {
@@ -79,6 +80,7 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     let result = call.send(|program| {
         let mut command = run_as::command(program);
         command.env("PATH", worker_path);
+        drop_deferred(&mut command);
         command
     })?;
     let argv = strings(&result["command"]).unwrap_or_default();
@@ -88,10 +90,38 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
             .into());
     };
 
-    let error = run_as::command(program).args(rest).exec();
+    let mut wrapper = run_as::command(program);
+    drop_deferred(&mut wrapper);
+    let error = wrapper.args(rest).exec();
     Err(format!(
         "cannot run `{program}`, the command from `{}`: {error}",
         plugin.binary_name()
     )
     .into())
+}
+
+/// Makes the command set its own variables, so that they affect nothing that the plugin wraps
+/// around it, and arrive on any host.
+fn with_variables(command: &[String], changes: &Variables) -> Vec<String> {
+    if changes.is_empty() {
+        return command.to_vec();
+    }
+
+    let mut argv = vec!["/usr/bin/env".to_owned()];
+    let mut assignments = Vec::new();
+    for (name, value) in changes.iter() {
+        let name = name.display();
+        match value {
+            Some(value) => assignments.push(format!("{name}={}", value.display())),
+            None => argv.extend(["-u".to_owned(), name.to_string()]),
+        }
+    }
+    argv.append(&mut assignments);
+
+    // `env` would take such a program for another assignment.
+    if command.first().is_some_and(|program| program.contains('=')) {
+        argv.extend(["/bin/sh", "-c", r#"exec "$@""#, "sh"].map(str::to_owned));
+    }
+    argv.extend_from_slice(command);
+    argv
 }

@@ -27,6 +27,7 @@ use dagmar_supervisor::limits::NO_DEADLINE;
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{ExitCause, Request, RequestBatch, Spawn};
+use dagmar_supervisor::variables::Variables;
 use refusal::StartRefusal;
 pub use resident_trials::Admitted;
 use rustix::io::Errno;
@@ -101,7 +102,7 @@ struct SpawnPlan<'a> {
 struct Reservation {
     pool_lock: Option<PackedStrings>,
     attempt: Option<Arc<Attempt>>,
-    attempt_variables: PackedStrings,
+    attempt_variables: Variables,
     home: Option<Arc<RunHome>>,
     home_variables: Vec<(String, Vec<u8>)>,
     /// The set of the resident process that serves it.
@@ -381,8 +382,7 @@ impl TrialRunner {
         let reservation = self.reserve(trials, &plan)?;
         let mut environment = self.prepare_environment(trials, &plan, &reservation, &secrets)?;
 
-        let additions = &mut environment.additions;
-        let fork_step = self.request_fork(trials, &plan, &reservation, additions, spawns);
+        let fork_step = self.request_fork(trials, &plan, &reservation, &mut environment, spawns);
         let publishes = publishes(start, plan.workspace, &environment.output)?;
         let pool_lock = reservation.pool_lock.as_ref();
         push_lock_and_secrets(fence, pool_lock, &secrets.values, spawns);
@@ -467,7 +467,7 @@ impl TrialRunner {
         }
         let pool_lock = self.pool_lock(start)?;
 
-        let mut attempt_variables = PackedStrings::new();
+        let mut attempt_variables = Variables::default();
         let attempt = self
             .attempts
             .as_ref()
@@ -516,14 +516,17 @@ impl TrialRunner {
             prepared.map_err(|error| StartRefusal::parameters_failed(start.fence, &error))?;
 
         let additions = &mut environment.additions;
-        for entry in reservation.attempt_variables.view().iter() {
-            additions.push(entry.to_bytes());
+        if plan.line.has_launcher {
+            additions.extend(&environment.passed.deferred());
+        } else {
+            additions.extend(&environment.passed);
         }
+        additions.extend(&reservation.attempt_variables);
         trials.gpus.add_variable(start, additions);
         if let Some(report) = &plan.tracer_report {
-            additions.push_entry(TRACED, b"1");
+            additions.set(TRACED, b"1");
             if is_resident {
-                additions.push_entry(TRACE_REPORT, report.as_os_str().as_bytes());
+                additions.set(TRACE_REPORT, report.as_os_str().as_bytes());
             }
         }
         Ok(environment)
@@ -535,7 +538,7 @@ impl TrialRunner {
         trials: &Trials,
         plan: &SpawnPlan<'_>,
         reservation: &Reservation,
-        additions: &mut PackedStrings,
+        environment: &mut TrialEnvironment,
         spawns: &mut RequestBatch,
     ) -> Option<StepKey> {
         if self.terminal.is_some() || self.is_adopted || reservation.process_set.is_some() {
@@ -552,10 +555,11 @@ impl TrialRunner {
             project: plan.project,
             is_copy: plan.workspace.is_some(),
             home_variables: &reservation.home_variables,
+            passed: &environment.passed,
         };
         trials
             .cold_steps
-            .request_fork(plan.start, &context, additions, spawns)
+            .request_fork(plan.start, &context, &mut environment.additions, spawns)
     }
 
     fn push_spawn(
@@ -569,7 +573,7 @@ impl TrialRunner {
         spawns.push(&Request::Spawn(Spawn {
             fence: plan.start.fence.0,
             environment: environment.id,
-            additions: environment.additions.view(),
+            additions: environment.additions.pack().view(),
             directory: directory.as_ref().unwrap_or(&self.directory).view(),
             argv: plan.line.argv.view(),
             time_limit_us: task.time_limit.map(|limit| limit.0),
@@ -595,12 +599,12 @@ impl TrialRunner {
         &self,
         attempt: Option<&Attempt>,
         plan: &SpawnPlan<'_>,
-        variables: &mut PackedStrings,
+        variables: &mut Variables,
     ) {
         let project = plan.project;
         let managed = plan.line.virtual_env.as_ref();
         if managed.is_some_and(|managed| managed.links_project) {
-            variables.push_entry(EDITABLE_ROOT, project.as_os_str().as_bytes());
+            variables.set(EDITABLE_ROOT, project.as_os_str().as_bytes());
         }
         if let Some(attempts) = &self.attempts
             && let Some(attempt) = attempt

@@ -17,6 +17,7 @@ use tracing::debug;
 
 use super::{Stamp, StepLocation, Watched};
 use crate::task::warm_start::version_files;
+use crate::virtual_environment::VIRTUAL_ENV;
 use crate::{python_packages, run_as, untrusted_files};
 
 /// Prints the version, the executable, and the site directories, including those that `pip` has yet
@@ -61,6 +62,8 @@ pub struct Interpreter {
     program: Option<String>,
     variables: Vec<(String, String)>,
     working_dir: Option<String>,
+    /// Such a task inherits fewer variables.
+    has_pass_env: bool,
 }
 
 /// The answer of an interpreter.
@@ -74,17 +77,16 @@ struct Probe {
 
 impl Interpreter {
     pub(super) fn of(task: &Task, program: Option<&str>) -> Interpreter {
-        let is_relevant =
-            |name: &str| name == PATH || name == PYTHON_PATH || SELECTORS.contains(&name);
         let variables = task
             .environment
             .env
             .iter()
-            .filter(|(name, _)| is_relevant(name));
+            .filter(|(name, _)| selects_python(name));
         Interpreter {
             program: program.map(str::to_owned),
             variables: variables.cloned().collect(),
             working_dir: task.environment.working_dir.clone(),
+            has_pass_env: task.environment.pass_env.is_some(),
         }
     }
 
@@ -269,6 +271,21 @@ impl Probe {
             .create(file.parent().unwrap_or(file))?;
         AtomicFile::write(file, &serde_json::to_vec(self)?, Durability::None).map(drop)
     }
+}
+
+/// Whether passed values decide which Python a task finds. Only the step may act on them, so the
+/// worker cannot ask that interpreter.
+pub(super) fn is_selected_by_pass_env(task: &Task) -> bool {
+    let Some(passed) = &task.environment.pass_env else {
+        return false;
+    };
+    passed
+        .values()
+        .any(|(name, _)| selects_python(name) || name == VIRTUAL_ENV)
+}
+
+fn selects_python(variable: &str) -> bool {
+    variable == PATH || variable == PYTHON_PATH || SELECTORS.contains(&variable)
 }
 
 /// Whether a line is like `3.12.4` or `3.14.0rc1`.

@@ -33,7 +33,7 @@ pub enum EnvironmentSource {
     Host(Interpreter),
     /// This host, with the environment that Dagmar builds in this directory.
     Managed(PathBuf),
-    /// A container or the host of a plugin, which only the Python SDK can describe.
+    /// What only the Python SDK can describe, such as a container or the host of a plugin.
     Reported { is_container: bool },
 }
 
@@ -80,6 +80,11 @@ impl EnvironmentSource {
         if !runs_directly(task) {
             return EnvironmentSource::Reported {
                 is_container: task.environment.executor.is_none(),
+            };
+        }
+        if interpreter::is_selected_by_pass_env(task) {
+            return EnvironmentSource::Reported {
+                is_container: false,
             };
         }
 

@@ -21,8 +21,8 @@ use dagmar_common::step_path::format_step_reference;
 use dagmar_common::value::Value;
 use dagmar_daemon::clock;
 use dagmar_storage::{BlobSource, files};
-use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::sync::lock;
+use dagmar_supervisor::variables::Variables;
 use serde_json::json;
 use tempfile::TempDir;
 use tracing::warn;
@@ -331,27 +331,23 @@ fn is_pristine(scratch: &Path) -> io::Result<bool> {
 
 impl Attempts {
     /// Creates the directories of a trial that is about to start, and adds its variables.
-    pub fn begin(
-        &self,
-        start: &StartTrial,
-        variables: &mut PackedStrings,
-    ) -> io::Result<Arc<Attempt>> {
+    pub fn begin(&self, start: &StartTrial, variables: &mut Variables) -> io::Result<Arc<Attempt>> {
         let table = &self.0.attempts;
         let attempt = table.register(start);
         let scratch = table.scratch_dir(start.fence);
         table.create_scratch(&scratch)?;
-        variables.push_entry(SCRATCH, scratch.as_os_str().as_bytes());
+        variables.set(SCRATCH, scratch.as_os_str().as_bytes());
 
         checkpoints::start_saving(&self.0)?;
         table.open_checkpoint(&attempt.checkpoint)?;
-        variables.push_entry(CHECKPOINT, attempt.checkpoint.path().as_os_str().as_bytes());
+        variables.set(CHECKPOINT, attempt.checkpoint.path().as_os_str().as_bytes());
 
         if let Some(socket) = self.socket() {
-            variables.push_entry(DATA_SOCKET, socket.path().as_os_str().as_bytes());
-            variables.push_entry(DATA_TOKEN, socket.token(start.fence).as_bytes());
+            variables.set(DATA_SOCKET, socket.path().as_os_str().as_bytes());
+            variables.set(DATA_TOKEN, socket.token(start.fence).as_bytes());
         }
         if !self.0.is_in_place(start) {
-            variables.push_entry(IN_COPY, b"1");
+            variables.set(IN_COPY, b"1");
         }
 
         if start.task.environment.container.is_some() && attempt.has_inputs() {

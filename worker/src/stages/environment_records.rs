@@ -10,12 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use dagmar_common::error::Error;
+use dagmar_common::graph::Task;
 use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::{Outcome, OutputValue};
 use dagmar_daemon::spawn_thread;
-use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::sync::lock;
+use dagmar_supervisor::variables::Variables;
 use tracing::{debug, warn};
 
 use super::workspaces::Workspaces;
@@ -42,6 +43,7 @@ pub(super) struct Recordings {
 
 pub(super) struct Recording {
     source: EnvironmentSource,
+    task: Arc<Task>,
     project: PathBuf,
     is_copy: bool,
     report: PathBuf,
@@ -94,7 +96,7 @@ impl Attempts {
         program: &str,
         managed: Option<&VirtualEnvironment>,
         project: &Path,
-        variables: &mut PackedStrings,
+        variables: &mut Variables,
     ) {
         let workspaces = &self.0;
         let start = &attempt.start;
@@ -102,6 +104,7 @@ impl Attempts {
         let new = |source: &EnvironmentSource| {
             Arc::new(Recording {
                 source: source.clone(),
+                task: start.task.clone(),
                 project: project.to_owned(),
                 is_copy: !workspaces.is_in_place(start),
                 report: workspaces
@@ -117,7 +120,7 @@ impl Attempts {
         if is_reported || managed.is_some_and(|managed| !managed.is_built) {
             let recording = attempt.environment.get_or_init(|| new(&source));
             if is_reported {
-                variables.push_entry(ENVIRONMENT_REPORT, recording.report.as_os_str().as_bytes());
+                variables.set(ENVIRONMENT_REPORT, recording.report.as_os_str().as_bytes());
             }
             return;
         }
@@ -169,11 +172,13 @@ impl Workspaces {
         recording.result.get_or_init(|| {
             let inherited = self.worker_variables();
             let fallback = self.directory.parent().unwrap_or(&self.directory);
+            let mut given = inherited.to_vec();
+            given.retain(|(name, _)| self.is_inherited(&recording.task, name));
             let location = StepLocation {
                 project: &recording.project,
                 is_copy: recording.is_copy,
                 report: &recording.report,
-                inherited,
+                inherited: &given,
                 probe_cache: &virtual_environment::cache_dir(inherited, fallback)
                     .with_file_name("interpreters"),
             };

@@ -25,11 +25,12 @@ use dagmar_common::step_path::{format_step_path, format_step_reference};
 use dagmar_common::template::{Template, TemplateError};
 use dagmar_common::value::Value;
 use dagmar_common::{large_value, trace_ids};
-use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
+use dagmar_supervisor::variables::Variables;
 
 use super::location::runs_directly;
 use super::parameters::{Parameters, WriteError};
+use super::pass_env::PassEnvRules;
 use super::python::STARTUP_DIR;
 use super::thread_counts::ThreadCounts;
 use super::value_reader::ValueReader;
@@ -90,6 +91,7 @@ pub struct Environments {
     is_traced: bool,
     is_on_cluster: bool,
     thread_counts: ThreadCounts,
+    pass_env: PassEnvRules,
 }
 
 struct SharedEnvironment {
@@ -106,6 +108,10 @@ struct SharedEnvironment {
     values: BTreeMap<Arc<str>, Value>,
     /// The bytes still available for parameter variables.
     budget: usize,
+    /// For a map, the variables of `values`.
+    map_variables: Variables,
+    /// See [`TrialEnvironment::passed`].
+    passed: Variables,
     /// Kept alive because the key holds the addresses of scope and task.
     scope: Scope,
     _task: Option<Arc<Task>>,
@@ -132,7 +138,7 @@ struct Inheritance {
 struct ParameterVariables {
     /// With the budget that `entries` have left.
     parent: Parent,
-    entries: PackedStrings,
+    entries: Variables,
     /// All parameters, including those of the parent.
     values: Parameters,
     /// Whether the environment of the next step can extend the new one.
@@ -144,7 +150,9 @@ pub struct TrialEnvironment {
     pub key: ScopeKey,
     pub id: u32,
     /// The variables of this trial alone.
-    pub additions: PackedStrings,
+    pub additions: Variables,
+    /// What `pass_env` changes, which must reach only the command of the step.
+    pub passed: Variables,
     /// The path of `$DAGMAR_OUTPUT`.
     pub output: PathBuf,
 }
@@ -157,7 +165,7 @@ impl Environments {
         library: &Path,
         batch: &mut RequestBatch,
     ) -> Self {
-        let mut entries = PackedStrings::new();
+        let mut entries = Variables::default();
         let mut is_buffering_chosen = false;
         let mut is_traced = false;
         let mut python_path = OsString::new();
@@ -172,20 +180,20 @@ impl Environments {
             }
             // Names that are not UTF-8 are never ours and are passed on unchanged.
             if !name.to_str().is_some_and(is_reserved) {
-                entries.push(&[name.as_bytes(), b"=", value.as_bytes()].concat());
+                entries.set(name, value.as_bytes());
             }
         }
 
         thread_counts.add_base(&mut entries);
         if !is_buffering_chosen {
-            entries.push_entry(PYTHON_UNBUFFERED, b"1");
+            entries.set(PYTHON_UNBUFFERED, b"1");
         }
         let python_path = with_library(python_path.as_bytes(), library);
-        entries.push_entry(PYTHON_PATH, &python_path);
+        entries.set(PYTHON_PATH, &python_path);
         batch.push(&Request::DefineEnvironment {
             id: BASE_ID,
             base_id: None,
-            entries: entries.view(),
+            entries: entries.pack().view(),
         });
         let library = library.to_owned();
         let read_large_value = large_value::no_catalog();
@@ -201,6 +209,7 @@ impl Environments {
             is_traced,
             is_on_cluster: false,
             thread_counts,
+            pass_env: PassEnvRules::default(),
         }
     }
 
@@ -210,6 +219,10 @@ impl Environments {
             is_on_cluster,
             ..self
         }
+    }
+
+    pub fn with_pass_env(self, pass_env: PassEnvRules) -> Self {
+        Environments { pass_env, ..self }
     }
 
     /// Reads the texts of large values, and finds the paths of inputs, with these functions.
@@ -259,7 +272,7 @@ impl Environments {
             };
             let key = self.share(&without_values, extra_variables, batch)?;
             let mut environment = self.for_trial(start, key, false)?;
-            environment.additions.push_entry(ARGUMENTS, &text);
+            environment.additions.set(ARGUMENTS, &text);
             return Ok(environment);
         }
         self.prepare(start, false, extra_variables, batch)
@@ -330,39 +343,39 @@ impl Environments {
             exported_variables::create_file(&output)?;
         }
 
+        let mut passed = Variables::default();
         let id = match self.by_key.get_mut(&key) {
             Some(shared) => {
                 shared.references += 1;
+                passed.clone_from(&shared.passed);
                 shared.id
             }
             None => BASE_ID,
         };
         let mut additions = trial_variables(start, &output);
-        self.thread_counts.add_for_task(&start.task, &mut additions);
+        self.thread_counts.add_for_trial(start, &mut additions);
         if self.is_traced {
             let name = &start.name;
             let parent =
                 trace_ids::traceparent(&name.run_id, name.origin, &name.path, name.attempt);
-            additions.push_entry(trace_ids::TRACEPARENT, parent.as_bytes());
+            additions.set(trace_ids::TRACEPARENT, parent.as_bytes());
         }
+        passed.yield_to(&additions);
 
         Ok(TrialEnvironment {
             key,
             id,
             additions,
+            passed,
             output,
         })
     }
 
     /// The startup modules come first, so that Python lists no other directory before they run.
-    fn traced_python_path(&self, entries: &PackedStrings) -> Vec<u8> {
-        let own = python_path_in(entries);
+    fn traced_python_path(&self, entries: &Variables) -> Vec<u8> {
+        let rest = entries.get(PYTHON_PATH).unwrap_or(&self.python_path);
         let startup = self.library.join(STARTUP_DIR);
-        [
-            startup.as_os_str().as_bytes(),
-            own.as_ref().unwrap_or(&self.python_path),
-        ]
-        .join(&b':')
+        [startup.as_os_str().as_bytes(), rest].join(&b':')
     }
 
     /// Records the end of a trial that was prepared with `key`.
@@ -408,26 +421,34 @@ impl Environments {
         } = self.parameter_variables(start, inheritance, is_plain)?;
 
         self.add_declared_variables(start, &values, &mut entries)?;
+        let mut passed = self.passed_variables(&start.task, extra_variables);
+        passed.yield_to(&entries);
+        if let Some(map) = map.and_then(|key| self.by_key.get(&key))
+            && map.id == parent.id
+        {
+            passed.yield_to(&map.map_variables);
+        }
+
         for (name, value) in extra_variables {
-            entries.push_entry(name, value);
+            entries.set(name, value);
         }
         if has_startup_modules(&start.task) {
-            entries.push_entry(PYTHON_PATH, &self.traced_python_path(&entries));
+            entries.set(PYTHON_PATH, &self.traced_python_path(&entries));
         }
 
         let (file, file_stamp) =
             self.write_parameters(start, ParameterFile::Parameters, &values)?;
-        // The last entry of a name counts, so ours come after the parameters.
-        entries.push_entry("DAGMAR_PARAMETERS", file.as_os_str().as_bytes());
+        // Ours come last, and so replace a parameter with the same name.
+        entries.set("DAGMAR_PARAMETERS", file.as_os_str().as_bytes());
         if let Some(map_environment) = map.and_then(|key| self.by_key.get(&key)) {
-            entries.push_entry("DAGMAR_LISTS", map_environment.file.as_os_str().as_bytes());
+            entries.set("DAGMAR_LISTS", map_environment.file.as_os_str().as_bytes());
         }
 
         if let Some(preceding) = &start.preceding_steps {
             let failures = failures_path(&file);
             create_shared(&failures)?.write_all(preceding.failures.as_bytes())?;
-            entries.push_entry("DAGMAR_STATE", preceding.state.as_bytes());
-            entries.push_entry("DAGMAR_FAILURES", failures.as_os_str().as_bytes());
+            entries.set("DAGMAR_STATE", preceding.state.as_bytes());
+            entries.set("DAGMAR_FAILURES", failures.as_os_str().as_bytes());
         }
 
         add_run_variables(start, self.is_on_cluster, &mut entries);
@@ -448,10 +469,20 @@ impl Environments {
                 BTreeMap::new()
             },
             budget: parent.budget,
+            map_variables: Variables::default(),
+            passed,
             scope: start.scope.clone(),
             _task: Some(start.task.clone()),
             preceding: start.preceding_steps.clone(),
         })
+    }
+
+    fn passed_variables(&self, task: &Task, extra_variables: &[(String, Vec<u8>)]) -> Variables {
+        let mut passed = self.pass_env.changes(task, extra_variables, &self.library);
+        if has_startup_modules(task) && passed.get(PYTHON_PATH).is_some() {
+            passed.set(PYTHON_PATH, &self.traced_python_path(&passed));
+        }
+        passed
     }
 
     /// Finds the environment to extend: that of the `map`, or for a plain step the latest one.
@@ -495,12 +526,12 @@ impl Environments {
         } = inheritance;
         self.insert_paths(start, &mut own_values);
 
-        // A variable cannot be removed again, so a step that sees another value of a parameter does
-        // not extend the environment with the first one.
+        // Another value of a parameter may be too large for a variable, so a step that sees one does
+        // not extend the environment with the first value.
         if let Some(mut parent) = parent
             && !own_values.keys().any(|name| values.contains_key(name))
         {
-            let mut entries = PackedStrings::new();
+            let mut entries = Variables::default();
             let fit =
                 self.add_parameter_variables(start, &own_values, &mut parent.budget, &mut entries)?;
             // Which variables are dropped must not depend on earlier steps, except for items.
@@ -520,7 +551,7 @@ impl Environments {
             id: BASE_ID,
             budget: ENVIRONMENT_BYTES_MAX,
         };
-        let mut entries = PackedStrings::new();
+        let mut entries = Variables::default();
         let fit = self.add_parameter_variables(start, &values, &mut parent.budget, &mut entries)?;
         Ok(ParameterVariables {
             parent,
@@ -582,7 +613,7 @@ impl Environments {
         let mut values = scope.flatten();
         values.retain(|name, value| !lists.get(name).is_some_and(|list| list.ptr_eq(value)));
         self.insert_paths(start, &mut values);
-        let mut entries = PackedStrings::new();
+        let mut entries = Variables::default();
         let mut budget = ENVIRONMENT_BYTES_MAX;
         self.add_parameter_variables(start, &values, &mut budget, &mut entries)?;
         let (file, file_stamp) = self.write_parameters(start, ParameterFile::Lists, &lists)?;
@@ -595,6 +626,8 @@ impl Environments {
             file_stamp,
             values,
             budget,
+            map_variables: entries,
+            passed: Variables::default(),
             scope: map_scope,
             _task: None,
             preceding: None,
@@ -635,7 +668,7 @@ impl Environments {
         start: &StartTrial,
         values: &Parameters,
         budget: &mut usize,
-        entries: &mut PackedStrings,
+        entries: &mut Variables,
     ) -> io::Result<bool> {
         if !gets_variables(&start.task) {
             return Ok(true);
@@ -656,7 +689,7 @@ impl Environments {
         &self,
         start: &StartTrial,
         values: &Parameters,
-        entries: &mut PackedStrings,
+        entries: &mut Variables,
     ) -> io::Result<()> {
         let reader = self.reader(start);
         let mut total_bytes = 0;
@@ -688,21 +721,21 @@ impl Environments {
             }
 
             if name == PYTHON_PATH {
-                entries.push_entry(name, &with_library(value.as_bytes(), &self.library));
+                entries.set(name, &with_library(value.as_bytes(), &self.library));
             } else {
-                entries.push_entry(name, value.as_bytes());
+                entries.set(name, value.as_bytes());
             }
         }
         Ok(())
     }
 
-    fn define(&mut self, base_id: u32, entries: &PackedStrings, batch: &mut RequestBatch) -> u32 {
+    fn define(&mut self, base_id: u32, entries: &Variables, batch: &mut RequestBatch) -> u32 {
         let id = self.next_id;
         self.next_id += 1;
         batch.push(&Request::DefineEnvironment {
             id,
             base_id: Some(base_id),
-            entries: entries.view(),
+            entries: entries.pack().view(),
         });
         id
     }
@@ -813,22 +846,14 @@ pub(super) fn with_library(path: &[u8], library: &Path) -> Vec<u8> {
 
 /// Whether a task cannot share its environment with other tasks.
 fn has_own_variables(task: &Task, extra_variables: &[(String, Vec<u8>)]) -> bool {
-    !task.environment.env.is_empty() || !extra_variables.is_empty() || has_startup_modules(task)
+    !task.environment.env.is_empty()
+        || task.environment.pass_env.is_some()
+        || !extra_variables.is_empty()
+        || has_startup_modules(task)
 }
 
 fn has_startup_modules(task: &Task) -> bool {
     task.is_traced() && runs_directly(task)
-}
-
-fn python_path_in(entries: &PackedStrings) -> Option<Vec<u8>> {
-    let entries = entries.view();
-    let values = entries.iter().filter_map(|entry| {
-        entry
-            .to_bytes()
-            .strip_prefix(PYTHON_PATH.as_bytes())?
-            .strip_prefix(b"=")
-    });
-    values.last().map(<[u8]>::to_vec)
 }
 
 fn key_of(start: &StartTrial, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeKey {
@@ -942,50 +967,50 @@ fn failures_path(file: &Path) -> PathBuf {
 }
 
 /// Adds the names of the run, and the items of the maps around the step.
-fn add_run_variables(start: &StartTrial, is_on_cluster: bool, entries: &mut PackedStrings) {
+fn add_run_variables(start: &StartTrial, is_on_cluster: bool, entries: &mut Variables) {
     if is_on_cluster {
-        entries.push_entry(ON_CLUSTER, b"1");
+        entries.set(ON_CLUSTER, b"1");
     }
     let run = start.name.run_id.as_str().as_bytes();
     let tag = start.name.tag.as_bytes();
     for name in ["DAGMAR_RUN", "MAGNUS_RUN_ID", "RUNNABLE_RUN_ID"] {
-        entries.push_entry(name, run);
+        entries.set(name, run);
     }
 
     for name in ["DAGMAR_TAG", "MAGNUS_RUN_TAG", "RUNNABLE_RUN_TAG"] {
-        entries.push_entry(name, tag);
+        entries.set(name, tag);
     }
     if let Some(time) = start.name.scheduled_time {
-        entries.push_entry("DAGMAR_SCHEDULED_TIME", time.rfc3339_seconds().as_bytes());
+        entries.set("DAGMAR_SCHEDULED_TIME", time.rfc3339_seconds().as_bytes());
     }
 
     if gets_variables(&start.task)
         && let Some(items) = parameters::items_text(&start.scope, &start.name.maps)
     {
-        entries.push_entry("MAGNUS_MAP_VARIABLE", items.as_bytes());
+        entries.set("MAGNUS_MAP_VARIABLE", items.as_bytes());
     }
 }
 
-fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
+fn trial_variables(start: &StartTrial, output: &Path) -> Variables {
     let name = &start.name;
-    let mut entries = PackedStrings::new();
+    let mut entries = Variables::default();
     let key = format_step_reference(&name.run_id, &name.path);
-    entries.push_entry("DAGMAR_OUTPUT", output.as_os_str().as_bytes());
-    entries.push_entry(
+    entries.set("DAGMAR_OUTPUT", output.as_os_str().as_bytes());
+    entries.set(
         METRICS,
         outputs::metrics_path(output).as_os_str().as_bytes(),
     );
-    entries.push_entry("DAGMAR_STEP", format_step_path(&name.path).as_bytes());
+    entries.set("DAGMAR_STEP", format_step_path(&name.path).as_bytes());
     for variable in [
         "DAGMAR_ATTEMPT",
         "MAGNUS_STEP_ATTEMPT",
         "RUNNABLE_STEP_ATTEMPT",
     ] {
-        entries.push_entry(variable, name.attempt.to_string().as_bytes());
+        entries.set(variable, name.attempt.to_string().as_bytes());
     }
 
-    entries.push_entry("DAGMAR_FENCE", start.fence.to_string().as_bytes());
-    entries.push_entry("DAGMAR_TRIAL", format!("{key}:{}", name.attempt).as_bytes());
+    entries.set("DAGMAR_FENCE", start.fence.to_string().as_bytes());
+    entries.set("DAGMAR_TRIAL", format!("{key}:{}", name.attempt).as_bytes());
     // After a retry, the same index of a list can hold another item.
     let items = if start.task.arguments.is_some() && !name.indices.is_empty() {
         Some(parameters::file_text(&start.scope.flatten()))
@@ -996,10 +1021,10 @@ fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     let items = items.map_or_else(String::new, |items| {
         format!(":{:.8}", Digest::of(items.as_bytes()))
     });
-    entries.push_entry("DAGMAR_IDEMPOTENCY_KEY", format!("{key}{items}").as_bytes());
+    entries.set("DAGMAR_IDEMPOTENCY_KEY", format!("{key}{items}").as_bytes());
     if !name.indices.is_empty() {
         let indices: Vec<String> = name.indices.iter().map(u32::to_string).collect();
-        entries.push_entry("DAGMAR_ITEM", indices.join(".").as_bytes());
+        entries.set("DAGMAR_ITEM", indices.join(".").as_bytes());
     }
     entries
 }

@@ -7,6 +7,7 @@ pub mod location;
 pub mod output_error;
 pub mod outputs;
 pub mod parameters;
+pub mod pass_env;
 pub mod python;
 pub mod resident_functions;
 pub mod secret_cache;

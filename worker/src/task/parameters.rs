@@ -16,7 +16,8 @@ use dagmar_common::parameter::{PREFIXES, is_reserved};
 use dagmar_common::scope::Scope;
 use dagmar_common::template::Template;
 use dagmar_common::value::Value;
-use dagmar_supervisor::packed::{PackedStrings, is_valid_name};
+use dagmar_supervisor::packed::is_valid_name;
+use dagmar_supervisor::variables::Variables;
 
 use super::exported_variables;
 use super::value_reader::{Convert, ValueReader};
@@ -215,9 +216,9 @@ pub fn add_variables(
     name: &str,
     value: &Value,
     budget: &mut usize,
-    entries: &mut PackedStrings,
+    entries: &mut Variables,
 ) -> bool {
-    if value.raw_json().len() > ENVIRONMENT_VALUE_BYTES_MAX || !is_valid_name(name) {
+    if value.raw_json().len() > ENVIRONMENT_VALUE_BYTES_MAX || !is_valid_name(name.as_bytes()) {
         return true;
     }
     let bare = is_plain_name(name).then(|| value.unquoted());
@@ -228,11 +229,11 @@ pub fn add_variables(
 
     *budget -= size;
     for prefix in PREFIXES {
-        entries.push_entry(&format!("{prefix}{name}"), value.raw_json().as_bytes());
+        entries.set(format!("{prefix}{name}"), value.raw_json().as_bytes());
     }
     if let Some(bare) = bare {
         // A text with a NUL is refused here, since no variable can hold it; the file has it.
-        entries.push_entry(name, bare.as_bytes());
+        entries.set(name, bare.as_bytes());
     }
     true
 }
@@ -277,8 +278,8 @@ mod tests {
         }
     }
 
-    fn variables(entries: &[(&str, Value)]) -> PackedStrings {
-        let mut packed = PackedStrings::new();
+    fn variables(entries: &[(&str, Value)]) -> Variables {
+        let mut packed = Variables::default();
         let mut budget = ENVIRONMENT_BYTES_MAX;
         for (name, value) in &values(entries) {
             add_variables(name, value, &mut budget, &mut packed);
@@ -287,12 +288,8 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(variables: &PackedStrings, name: &str, value: Option<&str>) {
-        assert_eq!(
-            variables.view().value_of(name),
-            value.map(str::as_bytes),
-            "{name}"
-        );
+    fn check(variables: &Variables, name: &str, value: Option<&str>) {
+        assert_eq!(variables.get(name), value.map(str::as_bytes), "{name}");
     }
 
     #[test]
@@ -438,7 +435,7 @@ mod tests {
         let packed = variables(&all);
         check(&packed, "large", None);
         check(&packed, "DAGMAR_PRM_large", None);
-        assert!(packed.view().value_of("fits").is_some());
+        assert!(packed.get("fits").is_some());
 
         check(&packed, "nul", None);
         check(&packed, "DAGMAR_PRM_nul", Some("\"a\\u0000b\""));
@@ -461,16 +458,16 @@ mod tests {
             .map(|name| (name.as_str(), value.clone()))
             .collect();
         let packed = variables(&all);
-        assert!(packed.view().bytes().len() <= ENVIRONMENT_BYTES_MAX);
+        assert!(packed.pack().view().bytes().len() <= ENVIRONMENT_BYTES_MAX);
 
         for name in &names {
             let forms = PREFIXES.iter().map(|prefix| format!("{prefix}{name}"));
             let present = forms
                 .chain([name.clone()])
-                .filter(|form| packed.view().value_of(form).is_some());
+                .filter(|form| packed.get(form).is_some());
             assert!(matches!(present.count(), 0 | 4), "{name}");
         }
         check(&packed, "p39", None);
-        assert!(packed.view().value_of("p10").is_some());
+        assert!(packed.get("p10").is_some());
     }
 }

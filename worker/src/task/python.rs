@@ -389,13 +389,9 @@ impl PythonSdk {
             return environment.interpreter();
         }
 
-        let declared = task
-            .environment
-            .env
-            .iter()
-            .find(|(name, _)| name == VIRTUAL_ENV);
+        let declared = task.environment.variable(VIRTUAL_ENV);
         let active = declared
-            .map(|(_, path)| directory.join(path))
+            .map(|path| directory.join(path))
             .or(self.virtual_env.clone());
         active
             .and_then(|path| in_virtual_env(&path))

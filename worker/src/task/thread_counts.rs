@@ -3,29 +3,17 @@
 
 use std::ffi::{OsStr, OsString};
 
-use dagmar_common::graph::Task;
-use dagmar_supervisor::packed::PackedStrings;
+use dagmar_common::host_variables::{OPENMP, THREAD_COUNTS};
+use dagmar_common::lease::StartTrial;
+use dagmar_supervisor::variables::Variables;
 
-/// Most libraries fall back on this one, so a value that a user sets is the default of all others.
-const OPENMP: &str = "OMP_NUM_THREADS";
-
-const VARIABLES: [&str; 9] = [
-    OPENMP,
-    "BLIS_NUM_THREADS",
-    "MKL_NUM_THREADS",
-    "NUMBA_NUM_THREADS",
-    "NUMEXPR_NUM_THREADS",
-    "OPENBLAS_NUM_THREADS",
-    "POLARS_MAX_THREADS",
-    "RAYON_NUM_THREADS",
-    "VECLIB_MAXIMUM_THREADS",
-];
+use super::environment::gets_variables;
 
 /// The default, and then the variables that a user has set, separated by commas. A run that a step
 /// starts needs it to distinguish our values from the user's.
 pub const DEFAULTS: &str = "DAGMAR_THREADS";
 
-/// The variables that are set by a worker's environment, or also by a step's `env`.
+/// The variables that are set by a worker's environment, or also for one step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ThreadCounts {
     chosen: Vec<&'static str>,
@@ -35,9 +23,10 @@ pub struct ThreadCounts {
 impl ThreadCounts {
     /// Takes note of a variable that a user has set.
     pub fn observe(&mut self, name: &OsStr, value: &OsStr) {
-        let Some(known) = VARIABLES.into_iter().find(|known| name == *known) else {
+        let Some(known) = THREAD_COUNTS.into_iter().find(|known| name == *known) else {
             return;
         };
+        self.forget(known);
         self.chosen.push(known);
         if known == OPENMP {
             self.openmp = value
@@ -48,41 +37,62 @@ impl ThreadCounts {
     }
 
     /// Adds the variables of a step with one CPU, which all steps inherit.
-    pub fn add_base(&self, entries: &mut PackedStrings) {
+    pub fn add_base(&self, entries: &mut Variables) {
         self.add(1, entries);
     }
 
-    /// Adds the variables of a task, unless they are those of [`Self::add_base`].
-    pub fn add_for_task(&self, task: &Task, entries: &mut PackedStrings) {
-        let cpus = task.resources.cpu_millis.div_ceil(1_000);
-        let env = &task.environment.env;
-        if cpus > 1
-            || env
-                .iter()
-                .any(|(name, _)| VARIABLES.contains(&name.as_str()))
-        {
-            let mut counts = self.clone();
-            for (name, value) in env.iter() {
+    /// Adds the variables of a trial, unless they are those of [`Self::add_base`].
+    pub fn add_for_trial(&self, start: &StartTrial, entries: &mut Variables) {
+        let task = &start.task;
+        let mut counts = self.clone();
+        let mut is_passed = false;
+        if let Some(passed) = &task.environment.pass_env {
+            for name in passed.names() {
+                is_passed |= THREAD_COUNTS.contains(&name);
+                counts.forget(name);
+            }
+            for (name, value) in passed.values() {
                 counts.observe(name.as_ref(), value.as_ref());
             }
+        }
+        if gets_variables(task) {
+            for name in THREAD_COUNTS {
+                if let Some(value) = start.scope.get(name) {
+                    counts.observe(name.as_ref(), value.unquoted().as_ref());
+                }
+            }
+        }
+        for (name, value) in &task.environment.env {
+            counts.observe(name.as_ref(), value.as_ref());
+        }
+
+        let cpus = task.resources.cpu_millis.div_ceil(1_000);
+        if cpus > 1 || is_passed || counts != *self {
             counts.add(cpus.max(1), entries);
         }
     }
 
-    fn add(&self, cpus: u32, entries: &mut PackedStrings) {
+    fn forget(&mut self, name: &str) {
+        self.chosen.retain(|chosen| *chosen != name);
+        if name == OPENMP {
+            self.openmp = None;
+        }
+    }
+
+    fn add(&self, cpus: u32, entries: &mut Variables) {
         let count = self.openmp.unwrap_or(cpus).to_string();
-        for name in VARIABLES {
+        for name in THREAD_COUNTS {
             if !self.chosen.contains(&name) {
-                entries.push_entry(name, count.as_bytes());
+                entries.set(name, count.as_bytes());
             }
         }
         let defaults: Vec<&str> = [&*count].into_iter().chain(self.chosen.clone()).collect();
-        entries.push_entry(DEFAULTS, defaults.join(",").as_bytes());
+        entries.set(DEFAULTS, defaults.join(",").as_bytes());
     }
 }
 
 pub fn is_variable(name: &[u8]) -> bool {
-    VARIABLES
+    THREAD_COUNTS
         .iter()
         .chain([&DEFAULTS])
         .any(|known| known.as_bytes() == name)
@@ -101,6 +111,6 @@ fn is_default(name: &OsStr, value: &OsStr, defaults: &str) -> bool {
     let mut words = defaults.split(',');
     let has_our_value = words.next().is_some_and(|count| value == count);
     has_our_value
-        && VARIABLES.iter().any(|variable| name == *variable)
+        && THREAD_COUNTS.iter().any(|variable| name == *variable)
         && words.all(|word| name != word)
 }

@@ -1,12 +1,13 @@
 //! Environment variables that Dagmar sets for every task.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::{env, fs};
 
 use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
 use dagmar_common::graph::Task;
 use dagmar_common::{parameter, step_metrics};
 use dagmar_supervisor::environment::RESIDENT_VARIABLE;
+use dagmar_supervisor::variables::Variables;
 use serde_json::{Map, Value as Json};
 
 use super::thread_counts;
@@ -114,4 +115,15 @@ pub fn of_step(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, Str
     variables.filter(move |(name, _)| {
         is_always_passed(name) || declared.contains(name) || parameters.contains_key(name)
     })
+}
+
+/// In the client of a container: the variables of [`of_step`], and the deferred ones.
+pub fn of_container(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, String)> {
+    let mut variables: BTreeMap<String, String> = of_step(declared).collect();
+    for (name, value) in Variables::for_command().iter() {
+        if let Some(value) = value {
+            variables.insert(name.display().to_string(), value.display().to_string());
+        }
+    }
+    variables.into_iter()
 }

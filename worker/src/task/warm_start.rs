@@ -10,6 +10,7 @@ use dagmar_common::lease::{ExitReason, StartTrial, TrialName, TrialStatus};
 use dagmar_common::template::Template;
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
+use dagmar_supervisor::variables::Variables;
 
 use super::environment::{BASE_ID, PYTHON_PATH, with_library};
 use super::location::{runs_directly, task_directory};
@@ -42,6 +43,8 @@ pub struct ForkContext<'a> {
     /// Whether `project` is a directory for this trial alone.
     pub is_copy: bool,
     pub home_variables: &'a [(String, Vec<u8>)],
+    /// What `pass_env` changes.
+    pub passed: &'a Variables,
 }
 
 impl ForkContext<'_> {
@@ -108,7 +111,7 @@ impl ColdSteps {
         &self,
         start: &StartTrial,
         context: &ForkContext<'_>,
-        additions: &mut PackedStrings,
+        additions: &mut Variables,
         batch: &mut RequestBatch,
     ) -> Option<StepKey> {
         let task = &*start.task;
@@ -129,19 +132,20 @@ impl ColdSteps {
         let mut argv = PackedStrings::new();
         argv.push(interpreter.as_os_str().as_bytes());
         argv.push(server.as_os_str().as_bytes());
-        let preload_file = context.preload_file(task, &interpreter, &argv, &changes);
+        let preload_file = context.preload_file(task, &interpreter, &argv, &changes.pack());
         argv.push(preload_file.as_os_str().as_bytes());
         argv.push(context.shared_project());
-        additions.push_entry(PRELOAD_VARIABLE, preload_file.as_os_str().as_bytes());
+        additions.set(PRELOAD_VARIABLE, preload_file.as_os_str().as_bytes());
 
         // Preloaded modules remember these, so runs with their own homes share no server.
         for (name, value) in context.home_variables {
-            changes.push_entry(name, value);
+            changes.set(name, value);
         }
+        changes.extend(context.passed);
         batch.push(&Request::Fork {
             fence: start.fence.0,
             environment: BASE_ID,
-            changes: changes.view(),
+            changes: changes.pack().view(),
             argv: argv.view(),
         });
         Some(step)
@@ -171,12 +175,12 @@ fn may_fork(start: &StartTrial) -> bool {
 }
 
 /// Libraries read these variables when they are imported.
-fn copy_thread_counts(from: &PackedStrings, to: &mut PackedStrings) {
-    for entry in from.view().iter() {
-        let entry = entry.to_bytes();
-        let name = entry.split(|byte| *byte == b'=').next();
-        if name.is_some_and(thread_counts::is_variable) {
-            to.push(entry);
+fn copy_thread_counts(from: &Variables, to: &mut Variables) {
+    for (name, value) in from.iter() {
+        if let Some(value) = value
+            && thread_counts::is_variable(name.as_bytes())
+        {
+            to.set(name, value.as_bytes());
         }
     }
 }
@@ -205,21 +209,21 @@ pub(crate) fn version_files(directory: &Path, top: &Path) -> Vec<u8> {
 
 /// The variables of the step alone, and without a value those that hold secrets: the process must
 /// not have them.
-fn environment_changes(python: &PythonSdk, task: &Task) -> PackedStrings {
-    let mut changes = PackedStrings::new();
+fn environment_changes(python: &PythonSdk, task: &Task) -> Variables {
+    let mut changes = Variables::default();
     for (name, value) in &task.environment.env {
         let value = value.as_bytes();
         if name == PYTHON_PATH {
-            changes.push_entry(name, &with_library(value, python.library()));
+            changes.set(name, &with_library(value, python.library()));
         } else if !task.secrets.all().any(|(_, secret)| secret == name) {
-            changes.push_entry(name, value);
+            changes.set(name, value);
         }
     }
 
     for (source, name) in task.secrets.all() {
-        changes.push(name.as_bytes());
+        changes.remove(name);
         if let SecretSource::Environment { prefix, suffix } = source {
-            changes.push(format!("{prefix}{name}{suffix}").as_bytes());
+            changes.remove(format!("{prefix}{name}{suffix}"));
         }
     }
     changes

@@ -1,6 +1,6 @@
 //! The builder: creates a virtual environment and installs its packages, with uv or with pip.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_supervisor::variables::apply_deferred;
 use rustix::fs::{FlockOperation, flock};
 
 use super::lockfile::LockFormat;
@@ -316,6 +317,16 @@ fn run(action: &'static str, command: &mut Command) -> Result<(), BuildError> {
     }
 }
 
+/// The command of the step, or another of our launchers.
+fn next_command(program: &OsStr) -> Command {
+    let mut command = run_as::command(program);
+    let is_launcher = program == "/proc/self/exe";
+    if !is_launcher {
+        apply_deferred(&mut command);
+    }
+    command
+}
+
 /// Builds the environment that the first argument describes, and becomes the step.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let description = arguments.next().unwrap_or_default();
@@ -325,7 +336,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let reason = match (built, arguments.next()) {
         (Err(error), _) => error.to_string(),
         (Ok(()), None) => "no command to run".to_owned(),
-        (Ok(()), Some(program)) => run_as::command(program).args(arguments).exec().to_string(),
+        (Ok(()), Some(program)) => next_command(&program).args(arguments).exec().to_string(),
     };
     eprintln!("dagmar: cannot set up the Python environment for this step: {reason}");
     ExitCode::from(BUILD_FAILED_EXIT_CODE)

@@ -1,9 +1,13 @@
-//! Environments that many tasks share, each under an id.
+//! The environments of processes. Many tasks share one, under an id.
+//!
+//! The kernel accepts a name twice, and then a shell takes the last value and libc the first. So a
+//! process can only be started with an [`Environment`], which cannot hold a name twice.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use crate::packed::{PackedStrings, PackedView};
+use crate::variables::{Variables, is_deferred};
 
 /// Variable in the environment of every task process: the supervisor's mark, by which processes are
 /// found that left their process group.
@@ -18,42 +22,84 @@ pub const RESIDENT_VARIABLE: &str = "DAGMAR_RESIDENT";
 const DEFAULT_PATH: &[u8] = b"/usr/local/bin:/usr/bin:/bin";
 
 /// Environment variables with unique names.
-#[derive(Debug)]
-pub struct Environment {
-    entries: PackedStrings,
-    path: Vec<u8>,
-}
+#[derive(Clone, Debug, Default)]
+pub struct Environment(PackedStrings);
 
 impl Environment {
     pub fn entries(&self) -> PackedView<'_> {
-        self.entries.view()
+        self.0.view()
     }
 
-    /// The entries with changes: `name=value` sets a variable, `name` removes one.
-    pub fn with_changes(&self, changes: PackedView<'_>) -> PackedStrings {
-        let mut packed = PackedStrings::new();
-        let is_changed = |name| {
-            changes
-                .iter()
-                .any(|change| name_of(change.to_bytes()) == name)
-        };
-
-        let unchanged = self
-            .entries()
-            .iter()
-            .filter(|entry| !is_changed(name_of(entry.to_bytes())));
-        let set = changes
-            .iter()
-            .filter(|change| change.to_bytes().contains(&b'='));
-        for entry in unchanged.chain(set) {
-            packed.push(entry.to_bytes());
+    /// `name=value` sets a variable, and `name` removes one. The last change of a name counts.
+    #[must_use]
+    pub fn with_changes(&self, changes: PackedView<'_>) -> Environment {
+        let mut by_name = BTreeMap::new();
+        for change in changes.iter() {
+            by_name.insert(name_of(change.to_bytes()), change.to_bytes());
         }
-        packed
+
+        let mut entries = PackedStrings::new();
+        for entry in self.entries().iter() {
+            if !by_name.contains_key(name_of(entry.to_bytes())) {
+                entries.push(entry.to_bytes());
+            }
+        }
+        for (name, change) in by_name {
+            if change != name {
+                entries.push(change);
+            }
+        }
+        Environment(entries)
+    }
+
+    #[must_use]
+    pub fn with_variable(&self, name: &str, value: &[u8]) -> Environment {
+        let mut change = Variables::default();
+        change.set(name, value);
+        self.with_changes(change.pack().view())
+    }
+
+    /// The environment of the command that the launchers of a task start.
+    #[must_use]
+    pub fn after_launchers(self) -> Environment {
+        let mut changes = PackedStrings::new();
+        for entry in self.entries().iter() {
+            let entry = entry.to_bytes();
+            if is_deferred(entry) {
+                let name = name_of(entry);
+                changes.push(name);
+                changes.push(&entry[name.len() + 1..]);
+            }
+        }
+
+        if changes.view().is_empty() {
+            return self;
+        }
+        self.with_changes(changes.view())
+    }
+
+    /// What turns this environment into `new`, for [`Self::with_changes`].
+    pub fn changes_to(&self, new: &Environment) -> PackedStrings {
+        let mut old = HashMap::new();
+        for entry in self.entries().iter() {
+            old.insert(name_of(entry.to_bytes()), entry);
+        }
+
+        let mut changes = PackedStrings::new();
+        for entry in new.entries().iter() {
+            if old.remove(name_of(entry.to_bytes())) != Some(entry) {
+                changes.push(entry.to_bytes());
+            }
+        }
+        for name in old.into_keys() {
+            changes.push(name);
+        }
+        changes
     }
 
     /// The PATH in which programs without a slash in their name are looked up.
     pub fn path(&self) -> &[u8] {
-        &self.path
+        self.entries().value_of("PATH").unwrap_or(DEFAULT_PATH)
     }
 }
 
@@ -82,43 +128,15 @@ impl Environments {
         self.by_id.remove(&id);
     }
 
-    /// Defines an environment. A later entry overrides an earlier one of the same name, and all of
-    /// them override those of `base_id`.
-    pub fn define(&mut self, id: u32, base_id: Option<u32>, entries: PackedView<'_>) {
-        let base = base_id
-            .and_then(|base_id| self.by_id.get(&base_id))
-            .cloned();
-        let mut packed = PackedStrings::new();
-        let mut names: HashSet<&[u8]> = HashSet::from([MARK_VARIABLE.as_bytes()]);
-        let _ = packed.push_entry(MARK_VARIABLE, &self.mark);
-        let mut overrides: Vec<_> = entries.iter().map(|entry| entry.to_bytes()).collect();
-        overrides.reverse();
-        for entry in overrides {
-            if names.insert(name_of(entry)) {
-                packed.push(entry);
-            }
-        }
+    /// Defines an environment by its changes to that of `base_id`.
+    pub fn define(&mut self, id: u32, base_id: Option<u32>, changes: PackedView<'_>) {
+        let base = base_id.and_then(|base_id| self.by_id.get(&base_id));
+        let base = base.cloned().unwrap_or_default();
 
-        // Inherited names are already unique, and may be far more numerous.
-        let inherited = base.iter().flat_map(|base| base.entries().iter());
-        for entry in inherited.map(|entry| entry.to_bytes()) {
-            if !names.contains(name_of(entry)) {
-                packed.push(entry);
-            }
-        }
-
-        let path = packed
-            .view()
-            .value_of("PATH")
-            .unwrap_or(DEFAULT_PATH)
-            .to_vec();
-        self.by_id.insert(
-            id,
-            Arc::new(Environment {
-                entries: packed,
-                path,
-            }),
-        );
+        let mut changes = changes.to_packed();
+        changes.push(&[MARK_VARIABLE.as_bytes(), b"=", &self.mark].concat());
+        self.by_id
+            .insert(id, Arc::new(base.with_changes(changes.view())));
     }
 }
 
@@ -129,6 +147,34 @@ pub(crate) fn name_of(entry: &[u8]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn changed(environment: &Environment, changes: &[u8]) -> Environment {
+        environment.with_changes(PackedView::from_bytes(changes).unwrap())
+    }
+
+    #[test]
+    fn the_last_change_of_a_name_counts() {
+        let base = changed(&Environment::default(), b"A=1\0B=1\0C=1\0");
+        let result = changed(&base, b"A=2\0A=3\0B=2\0B\0C\0C=\0");
+        assert_eq!(result.entries().bytes(), b"A=3\0C=\0");
+        assert_eq!(base.changes_to(&result).view().bytes(), b"A=3\0C=\0B\0");
+    }
+
+    #[test]
+    fn deferred_changes_apply_only_after_the_launchers() {
+        let mut changes = Variables::default();
+        changes.set("PATH", b"/of=step");
+        changes.remove("TOKEN");
+
+        let base = changed(&Environment::default(), b"PATH=/bin\0TOKEN=1\0");
+        let launcher = base.with_changes(changes.deferred().pack().view());
+        assert_eq!(launcher.path(), b"/bin");
+        assert!(launcher.entries().value_of("TOKEN").is_some());
+        assert_eq!(
+            launcher.after_launchers().entries().bytes(),
+            b"PATH=/of=step\0"
+        );
+    }
 
     #[test]
     fn later_entries_and_task_entries_override_the_base() {

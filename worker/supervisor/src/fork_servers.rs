@@ -289,9 +289,9 @@ impl ServerState {
 impl ForkServer {
     /// Wraps a started server. `environment` is what it was started with, which wrappers around
     /// Python may change.
-    pub fn new(pid: Pid, control: OwnedFd, environment: &PackedStrings) -> Result<Self, Errno> {
+    pub fn new(pid: Pid, control: OwnedFd, environment: &Environment) -> Result<Self, Errno> {
         let pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
-        let variables = environment.view().iter().map(CStr::to_owned).collect();
+        let variables = environment.entries().iter().map(CStr::to_owned).collect();
         let server = ForkServer {
             pid: raw_pid(pid),
             pidfd,
@@ -300,7 +300,7 @@ impl ForkServer {
             request_lock: Mutex::default(),
         };
         set_timeouts(&server.control)?;
-        send_strings(&server.control, environment.view().bytes())?;
+        send_strings(&server.control, environment.entries().bytes())?;
         Ok(server)
     }
 
@@ -377,11 +377,11 @@ impl ForkServer {
         }
 
         strings.extend_from_slice(job.argv.view().bytes());
-        let entries = job.environment.entries().iter();
+        let environment = job.full_environment();
+        let entries = environment.entries().iter();
         for entry in entries.filter(|entry| !self.variables.contains(*entry)) {
             strings.extend_from_slice(entry.to_bytes_with_nul());
         }
-        strings.extend_from_slice(job.additions.view().bytes());
         strings
     }
 
@@ -454,10 +454,9 @@ fn raw_pid(pid: Pid) -> u32 {
 }
 
 /// The environment that a server is started with.
-pub fn environment_of(key: &ForkKey) -> PackedStrings {
-    let mut entries = key.environment.with_changes(key.changes.view());
-    entries.push_entry(FENCE_VARIABLE, FENCE_PLACEHOLDER);
-    entries
+pub fn environment_of(key: &ForkKey) -> Environment {
+    let environment = key.environment.with_changes(key.changes.view());
+    environment.with_variable(FENCE_VARIABLE, FENCE_PLACEHOLDER)
 }
 
 pub fn socket_pair() -> Result<(OwnedFd, OwnedFd), Errno> {

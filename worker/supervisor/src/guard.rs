@@ -16,8 +16,9 @@ use rustix::io::Errno;
 use rustix::pipe::PipeFlags;
 use rustix::process::{Pid, Signal, WaitOptions};
 
+use crate::environment::Environment;
 use crate::limits::{GUARD_POLL_INTERVAL_US, GUARD_SEARCH_US, SHUTDOWN_TIMEOUT_US};
-use crate::packed::{PackedStrings, PackedView};
+use crate::packed::PackedStrings;
 use crate::{clock, procfs, sys};
 
 /// The second argument of a supervisor that is a guard; mark and fence follow.
@@ -57,7 +58,7 @@ impl Guard {
                 program: c"/proc/self/exe",
                 argv: argv.view(),
                 // Without marks, so that the guard does not find itself.
-                environment: [PackedView::default(); 2],
+                environment: &Environment::default(),
                 directory: c"/",
                 files: &[read.as_fd(), null, null],
             },

@@ -38,6 +38,7 @@ mod sys;
 mod task;
 mod task_table;
 pub mod time_limit;
+pub mod variables;
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -30,26 +30,14 @@ impl PackedStrings {
         true
     }
 
-    /// Adds `name=value`; false if it cannot be an environment variable.
-    pub fn push_entry(&mut self, name: &str, value: &[u8]) -> bool {
-        if !is_valid_name(name) || value.contains(&0) {
-            return false;
-        }
-        self.0.extend_from_slice(name.as_bytes());
-        self.0.push(b'=');
-        self.0.extend_from_slice(value);
-        self.0.push(0);
-        true
-    }
-
     pub fn view(&self) -> PackedView<'_> {
         PackedView(&self.0)
     }
 }
 
 /// Whether the kernel accepts a variable of this name; shells are stricter.
-pub fn is_valid_name(name: &str) -> bool {
-    !name.is_empty() && !name.bytes().any(|byte| byte == b'=' || byte == 0)
+pub fn is_valid_name(name: &[u8]) -> bool {
+    !name.is_empty() && !name.contains(&b'=') && !name.contains(&0)
 }
 
 /// A borrowed list. The last byte is a NUL unless the list is empty.
@@ -124,17 +112,5 @@ mod tests {
             .collect();
         assert_eq!(strings, ["", "one", "", "två\n"]);
         assert!(PackedView::from_bytes(b"open").is_none());
-    }
-
-    #[test]
-    fn the_last_entry_of_a_name_wins() {
-        let mut packed = PackedStrings::new();
-        assert!(packed.push_entry("A", b"1"));
-        assert!(packed.push_entry("AB", b"2"));
-        assert!(packed.push_entry("A", b"3"));
-        assert!(!packed.push_entry("A=B", b"4"));
-        assert!(!packed.push_entry("", b"4"));
-        assert_eq!(packed.view().value_of("A"), Some(&b"3"[..]));
-        assert_eq!(packed.view().value_of("B"), None);
     }
 }

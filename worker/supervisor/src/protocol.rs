@@ -155,7 +155,7 @@ pub enum OnClose {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub struct Spawn<'a> {
     pub fence: u64,
-    /// The environment to extend by `additions`; a name must not be in both.
+    /// The environment that `additions` change: `name=value` sets a variable, `name` removes one.
     pub environment: u32,
     pub additions: PackedView<'a>,
     /// The working directory, as a list of one.

@@ -10,15 +10,13 @@
 //! the same again), and the changes to the environment.
 //! `sdk/python/src/dagmar/runtime/resident.py` is the other side.
 
-use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
 
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, Shutdown};
 
 use crate::control::TaskEnd;
-use crate::environment::{Environment, RESIDENT_VARIABLE, name_of};
+use crate::environment::{Environment, RESIDENT_VARIABLE};
 use crate::event_loop::Supervisor;
 use crate::fork_servers::socket_pair;
 use crate::limits::{DRAIN_BYTES_MAX, LAZY_FLUSH_US, RESIDENT_EXIT_GRACE_US};
@@ -74,10 +72,8 @@ pub struct ResidentJob {
 
 impl ResidentJob {
     /// The variables of a new process: those of its first task, and its mark.
-    pub fn marked(self, additions: &PackedStrings) -> PackedStrings {
-        let mut marked = additions.clone();
-        marked.push_entry(RESIDENT_VARIABLE, self.fence.to_string().as_bytes());
-        marked
+    pub fn marked(self, environment: &Environment) -> Environment {
+        environment.with_variable(RESIDENT_VARIABLE, self.fence.to_string().as_bytes())
     }
 }
 
@@ -94,8 +90,7 @@ pub struct Resident {
     pub awaits_writable: bool,
     is_dismissed: bool,
     /// What the latest task was given.
-    environment: Arc<Environment>,
-    additions: PackedStrings,
+    environment: Environment,
     argv: PackedStrings,
 }
 
@@ -110,8 +105,7 @@ impl Resident {
             unsent: Vec::new(),
             awaits_writable: false,
             is_dismissed: false,
-            environment: job.environment.clone(),
-            additions: job.additions.clone(),
+            environment: job.full_environment().after_launchers(),
             argv: job.argv.clone(),
         })
     }
@@ -151,13 +145,8 @@ impl Resident {
             job.argv.view()
         };
 
-        let mut old = [PackedView::default(), self.additions.view()];
-        let mut new = [PackedView::default(), job.additions.view()];
-        if !Arc::ptr_eq(&self.environment, &job.environment) {
-            old[0] = self.environment.entries();
-            new[0] = job.environment.entries();
-        }
-        let changes = changes(old, new);
+        let environment = job.full_environment().after_launchers();
+        let changes = self.environment.changes_to(&environment);
 
         let count = format!("{}\0", argv.iter().count());
         let parts = [count.as_bytes(), argv.bytes(), changes.view().bytes()];
@@ -167,8 +156,7 @@ impl Resident {
             self.unsent.extend_from_slice(part);
         }
 
-        self.environment = job.environment;
-        self.additions = job.additions;
+        self.environment = environment;
         self.argv = job.argv;
     }
 
@@ -183,28 +171,6 @@ impl Resident {
             }
         }
     }
-}
-
-/// What turns one environment into another: `name=value` sets a variable, and `name` removes one.
-fn changes(old: [PackedView<'_>; 2], new: [PackedView<'_>; 2]) -> PackedStrings {
-    let mut old: HashMap<&[u8], &[u8]> = old
-        .into_iter()
-        .flat_map(PackedView::iter)
-        .map(|entry| entry.to_bytes())
-        .map(|entry| (name_of(entry), entry))
-        .collect();
-    let mut changes = PackedStrings::new();
-    for variable in new.into_iter().flat_map(PackedView::iter) {
-        let entry = variable.to_bytes();
-        if old.remove(name_of(entry)) != Some(entry) {
-            changes.push(entry);
-        }
-    }
-
-    for name in old.into_keys() {
-        changes.push(name);
-    }
-    changes
 }
 
 impl Supervisor {
@@ -362,14 +328,6 @@ impl Supervisor {
 mod tests {
     use super::*;
 
-    fn packed(strings: &[&str]) -> PackedStrings {
-        let mut packed = PackedStrings::new();
-        for text in strings.iter() {
-            assert!(packed.push(text.as_bytes()));
-        }
-        packed
-    }
-
     #[test]
     fn messages_arrive_one_by_one_or_together() {
         let (socket, peer) = socket_pair().unwrap();
@@ -397,19 +355,5 @@ mod tests {
         assert_eq!(receive(&[FINISHED, LOADED]), (false, Some(LOADED)));
         assert_eq!(receive(&[LOADED, 0, FINISHED, 0]), (true, Some(0)));
         assert_eq!(Messages::receive(socket.as_fd()), Messages::default());
-    }
-
-    #[test]
-    fn only_changed_variables_are_sent() {
-        let old = [
-            packed(&["SAME=1", "MOVED=1", "GONE=1"]),
-            packed(&["STEP=a"]),
-        ];
-        let new = [packed(&["SAME=1", "NEW="]), packed(&["STEP=b", "MOVED=1"])];
-        let found = changes(
-            [old[0].view(), old[1].view()],
-            [new[0].view(), new[1].view()],
-        );
-        assert_eq!(found, packed(&["NEW=", "STEP=b", "GONE"]));
     }
 }

@@ -53,6 +53,12 @@ pub struct Job {
     pub lock: Option<Arc<OwnedFd>>,
 }
 
+impl Job {
+    pub fn full_environment(&self) -> Environment {
+        self.environment.with_changes(self.additions.view())
+    }
+}
+
 /// The cgroup to create for a task.
 pub struct CgroupJob {
     pub parents: Arc<CgroupParents>,
@@ -238,14 +244,14 @@ impl SpawnContext {
         let Some(argv0) = fork_key.argv.view().iter().next() else {
             return Err(libc::ENOENT);
         };
-        let program = find_executable(argv0, job.environment.path(), directory)?;
+        let program = find_executable(argv0, job.full_environment().path(), directory)?;
         let (control, child_end) = fork_servers::socket_pair().map_err(Errno::raw_os_error)?;
         let environment = fork_servers::environment_of(fork_key);
         let null = self.null.as_fd();
         let spawn = sys::SpawnArgs {
             program: &program,
             argv: fork_key.argv.view(),
-            environment: [environment.view(), PackedView::default()],
+            environment: &environment,
             directory,
             files: &[null, null, null, child_end.as_fd()],
         };
@@ -268,16 +274,17 @@ impl SpawnContext {
         let Some(argv0) = job.argv.view().iter().next() else {
             return Err(libc::ENOENT);
         };
-        let program = find_executable(argv0, job.environment.path(), directory)?;
-        let marked = job.resident.map(|resident| resident.marked(&job.additions));
-        let additions = marked.as_ref().unwrap_or(&job.additions);
+        let mut environment = job.full_environment();
+        if let Some(resident) = job.resident {
+            environment = resident.marked(&environment);
+        }
+        let program = find_executable(argv0, environment.path(), directory)?;
         let cgroup = cgroup.and_then(|cgroup| cgroup.entry().ok());
         let start = |program: &CStr, argv: PackedView<'_>| {
-            let environment = [job.environment.entries(), additions.view()];
             let spawn = sys::SpawnArgs {
                 program,
                 argv,
-                environment,
+                environment: &environment,
                 directory,
                 files,
             };

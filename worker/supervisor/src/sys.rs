@@ -11,6 +11,7 @@ use rustix::io::Errno;
 use rustix::pipe::PipeFlags;
 use rustix::process::{Pid, WaitOptions};
 
+use crate::environment::Environment;
 use crate::packed::PackedView;
 use crate::protocol::{ProcessExit, Usage};
 
@@ -60,8 +61,7 @@ impl Drop for Attributes {
 pub struct SpawnArgs<'a> {
     pub program: &'a CStr,
     pub argv: PackedView<'a>,
-    /// Two lists that together form the environment.
-    pub environment: [PackedView<'a>; 2],
+    pub environment: &'a Environment,
     pub directory: &'a CStr,
     /// The open files of the new process, from stdin on; their numbers here must be above 2.
     pub files: &'a [BorrowedFd<'a>],
@@ -69,8 +69,8 @@ pub struct SpawnArgs<'a> {
 
 /// Starts a process, and waits until it is in its exec. The error is an errno.
 pub fn spawn(attributes: &Attributes, spawn: &SpawnArgs<'_>) -> Result<Pid, i32> {
-    let argv = pointers(&[spawn.argv]);
-    let environment = pointers(&spawn.environment);
+    let argv = pointers(spawn.argv);
+    let environment = pointers(spawn.environment.entries());
     let mut actions = FileActions::new()?;
     for (target_fd, file) in spawn.files.iter().enumerate() {
         actions.duplicate(*file, target_fd as c_int)?;
@@ -110,8 +110,8 @@ pub struct CgroupEntry {
 ///
 /// A process that cannot enter the cgroup starts anyway, and is left to the watchdog.
 pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pid, i32> {
-    let argv = pointers(&[spawn.argv]);
-    let environment = pointers(&spawn.environment);
+    let argv = pointers(spawn.argv);
+    let environment = pointers(spawn.environment.entries());
     let pipe = rustix::pipe::pipe_with(PipeFlags::CLOEXEC).and_then(|(read, write)| {
         // Above the files of the new process, which would replace it.
         Ok((
@@ -278,9 +278,9 @@ pub fn reap(pidfd: &OwnedFd) -> Option<Reaped> {
 }
 
 /// Pointers to all strings, followed by a null pointer.
-fn pointers(lists: &[PackedView<'_>]) -> Vec<*const c_char> {
+fn pointers(list: PackedView<'_>) -> Vec<*const c_char> {
     let mut pointers = Vec::with_capacity(64);
-    pointers.extend(lists.iter().flat_map(|list| list.iter()).map(CStr::as_ptr));
+    pointers.extend(list.iter().map(CStr::as_ptr));
     pointers.push(std::ptr::null());
     pointers
 }

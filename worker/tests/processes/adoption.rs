@@ -88,8 +88,8 @@ impl Daemon {
         let mut argv = PackedStrings::new();
         let mut additions = PackedStrings::new();
         let mut directory = PackedStrings::new();
-        environment.push_entry("PATH", b"/usr/bin:/bin");
-        additions.push_entry("DAGMAR_FENCE", fence.to_string().as_bytes());
+        environment.push(b"PATH=/usr/bin:/bin");
+        additions.push(format!("DAGMAR_FENCE={fence}").as_bytes());
         for argument in ["/bin/sh", "-c", text].iter() {
             assert!(argv.push(argument.as_bytes()));
         }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use dagmar_supervisor::limits::LINGER_US;
+use dagmar_supervisor::variables::apply_deferred;
 use libc::c_int;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
@@ -75,7 +76,9 @@ fn execute(mut attached: PipeReader, program: &OsStr, arguments: &[OsString]) ->
         clippy::disallowed_methods,
         reason = "the tracer already runs as the step's user"
     )]
-    let error = Command::new(program).args(arguments).exec();
+    let mut command = Command::new(program);
+    apply_deferred(&mut command);
+    let error = command.args(arguments).exec();
     let (code, reason) = match error.kind() {
         ErrorKind::NotFound => (
             NOT_FOUND,

@@ -24,7 +24,8 @@ use symbols::SymbolTable;
 
 use crate::diagnostic::{DiagnosticCode, Report};
 use crate::spec::{
-    BodySpec, CompositeSpec, ConditionSpec, ModeSpec, PipelineSpec, SectionSpec, StepKind, StepSpec,
+    BodySpec, CompositeSpec, ConditionSpec, ModeSpec, PipelineSpec, SectionSpec, StepKind,
+    StepSpec, pass_env,
 };
 
 /// Compiles a pipeline. The graph is meaningless if any error was reported.
@@ -67,6 +68,11 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     for parameter in &mut lowering.graph.parameters {
         parameter.is_bound = lowering.graph.settings.binds(&parameter.name);
     }
+
+    for variables in spec.pass_env.iter().chain(&report.inherited_variables) {
+        lowering.graph.pass_to_all(variables);
+    }
+    pass_env::check(&lowering.graph, report);
 
     propagate_between_tasks(&mut lowering.graph.tasks);
     let mut graph = lowering.graph.finish();
@@ -311,6 +317,7 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
                     conversion,
                     python_values: Vec::new(),
                 },
+                pass_env: None,
                 sections,
             }
         }

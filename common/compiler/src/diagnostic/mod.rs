@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 pub use code::DiagnosticCode;
 pub(crate) use dagmar_common::error::sanitize;
-use dagmar_common::graph::{CacheDefaults, LocalCapacity, ValueDefaults};
+use dagmar_common::graph::{CacheDefaults, LocalCapacity, PassedVariables, ValueDefaults};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_STEPS_MAX;
 use source_map::Origins;
@@ -188,6 +188,10 @@ pub(crate) struct Report<'a> {
     pub cache_defaults: CacheDefaults,
     /// What a generated section inherits.
     pub value_defaults: ValueDefaults,
+    /// The `pass_env` that a generated section inherits, with its values.
+    pub inherited_variables: Option<PassedVariables>,
+    /// Where `pass_env` first lists each name.
+    pub passed_names: BTreeMap<String, SourceSpan>,
     /// The remaining budget of steps.
     pub step_budget: usize,
     /// The lines of the program that generated the text.
@@ -216,6 +220,8 @@ impl<'a> Report<'a> {
             configuration: Arc::default(),
             cache_defaults: CacheDefaults::default(),
             value_defaults: ValueDefaults::default(),
+            inherited_variables: None,
+            passed_names: BTreeMap::new(),
             step_budget: PIPELINE_STEPS_MAX,
             origins: Origins::default(),
             nested: Diagnostics::default(),

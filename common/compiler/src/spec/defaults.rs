@@ -8,7 +8,7 @@ use dagmar_common::limits::ENV_BYTES_MAX;
 use dagmar_common::time::Span;
 
 use super::field_reader::{Field, Fields};
-use super::{cache, foreign_templates, python_environment, retry_and_limits};
+use super::{cache, foreign_templates, pass_env, python_environment, retry_and_limits};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::{Map, View};
 
@@ -66,6 +66,10 @@ impl Defaults<'_> {
         let mut merged = self.clone();
         if let Some(field) = fields.get("env") {
             read_env(field, &mut merged.environment.env, report);
+        }
+        if let Some(field) = fields.get("pass_env") {
+            let passed = merged.environment.pass_env.get_or_insert_default();
+            pass_env::read(field, passed, report);
         }
         if let Some(path) = fields
             .get("working_dir")

@@ -16,6 +16,7 @@ pub(crate) mod magnus_requests;
 mod map_items;
 mod notebook;
 mod parameter;
+pub(crate) mod pass_env;
 mod pipeline;
 mod placement;
 pub(crate) mod plugin;
@@ -31,8 +32,8 @@ mod unknown_keys;
 mod wait;
 
 use dagmar_common::graph::{
-    CacheDefaults, FailureAllowance, Graph, MapItems, PipelineSettings, SecretSource, StepArgument,
-    Task, ValueConversion, Wait,
+    CacheDefaults, FailureAllowance, Graph, MapItems, PassedVariables, PipelineSettings,
+    SecretSource, StepArgument, Task, ValueConversion, Wait,
 };
 use dagmar_common::plugin::Plugin;
 use dagmar_common::time::Span;
@@ -53,6 +54,8 @@ pub(crate) struct PipelineSpec<'t> {
     pub parameters: Vec<ParameterSpec<'t>>,
     pub time_limit: Option<Span>,
     pub settings: PipelineSettings,
+    /// Unlike other defaults, it also applies to nested files and generated sections.
+    pub pass_env: Option<PassedVariables>,
     pub result: Option<ResultSpec>,
     pub root: SectionSpec<'t>,
 }

@@ -148,6 +148,7 @@ fn read_pipeline<'t>(
         parameters,
         time_limit,
         settings,
+        pass_env: defaults.environment.pass_env,
         result,
         root,
     })

@@ -92,6 +92,7 @@ fn nested_files_and_generated_sections_inherit_the_settings() {
         None,
         cache_defaults.clone(),
         Default::default(),
+        None,
     );
     assert_eq!(modes(&section.unwrap()), "a:cache b:-");
 }

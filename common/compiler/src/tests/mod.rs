@@ -8,6 +8,7 @@ mod examples;
 mod foreign;
 mod graphs;
 mod keys;
+mod pass_env;
 mod python;
 mod python_values;
 mod random;

@@ -109,7 +109,16 @@ fn generated_sections_inherit_the_conversion_and_the_origins() {
         };
         let text = Value::text("steps: {f: {command_type: python, command: a.b}}");
         let (secrets, caching) = Default::default();
-        compile_section(&text, secrets, None, None, caching, value_defaults.clone()).unwrap()
+        compile_section(
+            &text,
+            secrets,
+            None,
+            None,
+            caching,
+            value_defaults.clone(),
+            None,
+        )
+        .unwrap()
     };
 
     assert_eq!(python_values(&generated(""), "f"), "s");

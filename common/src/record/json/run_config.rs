@@ -158,6 +158,7 @@ fn extensions(context: &RunContext) -> Json {
         "in_place_snapshot": context.in_place_snapshot.map(|digest| digest.to_string()),
         "snapshot_gaps": (!context.snapshot_gaps.is_empty()).then_some(&context.snapshot_gaps),
         "jobs": context.jobs,
+        "shell_variables": (!context.shell_variables.is_empty()).then_some(&context.shell_variables),
     })
 }
 
@@ -351,6 +352,11 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
         write_with(json, arguments)?;
     }
     write_environment(json, &task.environment)?;
+    if task.environment.pass_env.is_some() {
+        json.object_field("pass_env")?;
+        write_entries(json, &fields, "pass_env", &[])?;
+        json.end_object()?;
+    }
     if !task.catalog.is_empty() {
         json.object_field("catalog")?;
         write_strings(json, "get", &task.catalog.get)?;
@@ -369,8 +375,10 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
 
     for field in &fields {
         let name = field.name();
-        let is_written = matches!(field.key, "with" | "env" | "catalog" | "resources")
-            || FIELDS_WITH_OWN_FORM.contains(&name.as_str());
+        let is_written = matches!(
+            field.key,
+            "with" | "env" | "pass_env" | "catalog" | "resources"
+        ) || FIELDS_WITH_OWN_FORM.contains(&name.as_str());
         if !is_written {
             json.field(&name, field.value.raw_json())?;
         }
@@ -453,6 +461,7 @@ fn write_environment<W: Write>(
 ) -> io::Result<()> {
     let TaskEnvironment {
         env,
+        pass_env: _,
         working_dir,
         container,
         python,

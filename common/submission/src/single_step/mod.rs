@@ -35,7 +35,7 @@ type Values = Vec<(Arc<str>, Value)>;
 
 /// The inputs that a step got in an earlier run.
 pub struct RecordedStep {
-    run: RunId,
+    pub run: RunId,
     inputs: StepInputs,
 }
 

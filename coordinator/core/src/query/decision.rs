@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::graph::{CacheDefaults, CompositeMode, SecretSource, Section, ValueDefaults};
+use dagmar_common::graph::{
+    CacheDefaults, CompositeMode, PassedVariables, SecretSource, Section, ValueDefaults,
+};
 use dagmar_common::ids::{NodeNo, RunNo};
 use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::plugin::Plugin;
@@ -55,6 +57,7 @@ pub enum DecisionKind {
         executor: Option<Plugin>,
         cache_defaults: CacheDefaults,
         value_defaults: ValueDefaults,
+        pass_env: Option<PassedVariables>,
     },
 }
 
@@ -105,6 +108,7 @@ fn content_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
         executor,
         cache_defaults,
         value_defaults,
+        pass_env,
         ..
     } = &run.composite_at(node)?.mode
     else {
@@ -117,6 +121,7 @@ fn content_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
         executor: executor.clone(),
         cache_defaults: cache_defaults.clone(),
         value_defaults: value_defaults.clone(),
+        pass_env: pass_env.clone(),
     })
 }
 

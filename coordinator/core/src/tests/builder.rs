@@ -535,6 +535,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                     executor: None,
                     cache_defaults: Default::default(),
                     value_defaults: Default::default(),
+                    pass_env: None,
                     secrets: SecretSource::default(),
                     sections: Vec::new(),
                 },

@@ -18,6 +18,7 @@ use crate::stages::Attempts;
 use crate::supervisor::{OnDisconnect, UNREAD_FILE, current_exe};
 use crate::task::environment::Environments;
 use crate::task::homes::RunHomes;
+use crate::task::pass_env::PassEnvRules;
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::thread_counts;
@@ -30,6 +31,7 @@ pub struct ExecutorConfig {
     pub directory: PathBuf,
     /// Variables that tasks inherit from their worker.
     pub environment: Vec<(OsString, OsString)>,
+    pub pass_env: PassEnvRules,
     /// Further variables of the worker, visible only to steps that declare them as secrets.
     pub secrets: Vec<(OsString, OsString)>,
     /// The program started as supervisor; it must call [`dagmar_supervisor::main`] first.
@@ -82,6 +84,7 @@ impl ExecutorConfig {
                 default_visible,
             },
             gpu_claims: GpuClaims::default(),
+            pass_env: PassEnvRules::default(),
             secrets: Vec::new(),
             supervisor_binary: current_exe(),
             grace: TERMINATION_GRACE_PERIOD,
@@ -124,6 +127,7 @@ impl ExecutorConfig {
         let input_paths = self.attempts.as_ref().map(Attempts::input_paths);
         Environments::new(self.root.join("tasks"), inherited, python.library(), hello)
             .on_cluster(self.outlives_daemon())
+            .with_pass_env(self.pass_env.clone())
             .with_data(self.read_large_value.clone(), input_paths)
     }
 

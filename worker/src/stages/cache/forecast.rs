@@ -14,6 +14,7 @@ use super::lookup::{Lookup, outputs_of};
 use super::view::{PredictedFiles, StepView};
 use crate::stages::select_artifacts;
 use crate::stages::workspaces::Workspaces;
+use crate::task::pass_env::PassEnvRules;
 
 /// What a step with `cache: true` would do.
 pub enum CachePrediction {
@@ -42,7 +43,10 @@ impl CacheForecaster {
             .environment
             .get_or_init(|| std::env::vars_os().collect())
             .clone();
+        let mut pass_env = PassEnvRules::default();
+        pass_env.withhold_shell(&inherited);
         workspaces.cache.executor.get_or_init(|| ExecutorLink {
+            pass_env,
             inherited,
             ..Default::default()
         });

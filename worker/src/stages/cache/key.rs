@@ -206,10 +206,13 @@ impl<'a> Trial<'a> {
         // A container inherits nothing.
         if task.environment.container.is_none() {
             let declared = variables::declared_by(task);
-            let inherited = self.inherited_variables().iter();
-            let given =
-                inherited.filter(|&(name, _)| !declared.contains(name) && !is_ignored(task, name));
-            parts.extend(given.map(|(name, hash)| (KeyPart::Variable(name.clone()), *hash)));
+            for (name, hash) in self.inherited_variables() {
+                let is_given =
+                    !declared.contains(name) && workspaces.is_inherited(task, name.as_ref());
+                if is_given && !is_ignored(task, name) {
+                    parts.insert(KeyPart::Variable(name.clone()), *hash);
+                }
+            }
         }
 
         if let Some(preceding) = &start.preceding_steps {

@@ -18,12 +18,13 @@ mod tests;
 mod view;
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 pub(super) use contents::TracedFile;
 use dagmar_common::error::Error;
+use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::{Outcome, OutputValue};
 use dagmar_common::limits::OUTCOME_BYTES_MAX;
@@ -37,6 +38,7 @@ use memo::Memos;
 use super::STEP_DIRS;
 use super::workspaces::Workspaces;
 use crate::logs::segments::LogStore;
+use crate::task::pass_env::PassEnvRules;
 
 /// The room that the outcome of a traced step keeps for its trace and its cache status.
 pub(super) const OUTCOME_RESERVE_BYTES: usize = 1 << 10;
@@ -46,6 +48,7 @@ pub(super) const OUTCOME_RESERVE_BYTES: usize = 1 << 10;
 pub struct ExecutorLink {
     /// The variables that steps inherit.
     pub inherited: Vec<(OsString, OsString)>,
+    pub pass_env: PassEnvRules,
     pub logs: Option<Arc<LogStore>>,
     /// Steps run on a terminal, where a debugger may need ptrace, and are therefore not traced.
     pub has_terminal: bool,
@@ -65,6 +68,12 @@ pub struct CacheState {
 }
 
 impl Workspaces {
+    /// See [`PassEnvRules::is_inherited`].
+    pub(super) fn is_inherited(&self, task: &Task, variable: &OsStr) -> bool {
+        let executor = self.cache.executor.get();
+        executor.is_none_or(|executor| executor.pass_env.is_inherited(task, variable))
+    }
+
     fn read_entry(&self, key: Digest) -> Result<CacheEntry, Error> {
         match &self.remote {
             Some(remote) => remote.cache_entry(key),

@@ -334,7 +334,7 @@ fn each_trial_has_its_own_names_and_output_file() {
         .prepare(&trial, false, &[], &mut batch)
         .unwrap();
     let value = |name| {
-        let value = prepared.additions.view().value_of(name)?;
+        let value = prepared.additions.get(name)?;
         Some(String::from_utf8(value.to_vec()).unwrap())
     };
     for (name, expected) in [
@@ -396,6 +396,7 @@ fn reserved_variables_are_never_inherited() {
     sent.extend(
         prepared
             .additions
+            .pack()
             .view()
             .iter()
             .map(|trial| trial.to_str().unwrap().to_owned()),
@@ -486,7 +487,6 @@ fn the_sdk_comes_after_the_users_python_path() {
     }
 }
 
-/// Of two entries with one name, a shell takes the last and Python the first.
 #[test]
 fn the_python_path_of_a_traced_step_replaces_the_inherited_one() {
     let directory = TempDir::new().unwrap();
@@ -503,12 +503,12 @@ fn the_python_path_of_a_traced_step_replaces_the_inherited_one() {
     let prepared = environments
         .prepare(&trial, false, &[], &mut batch)
         .unwrap();
-    assert!(prepared.additions.view().value_of("PYTHONPATH").is_none());
+    assert!(prepared.additions.get("PYTHONPATH").is_none());
 
     let mut last = None;
     drain_requests(&mut batch, |request| {
         if let Request::DefineEnvironment { entries, .. } = request {
-            last = python_path_in(&entries.to_packed());
+            last = entries.value_of(PYTHON_PATH).map(<[u8]>::to_vec);
         }
     });
     assert_eq!(last.unwrap(), b"/library/dagmar/runtime/startup:a:/library");

@@ -168,6 +168,14 @@ pub const PIPELINE: Keys = Keys {
              precedence.",
         )
         .guide("reference/step-environment"),
+        key(
+            "pass_env",
+            List(&Text),
+            "The environment variables that all tasks get from whoever submits the pipeline, by \
+             exact name. Their values are recorded in clear text. With this key, local tasks \
+             inherit no more from the shell than tasks on a cluster do from their worker.",
+        )
+        .guide("guides/parameters"),
         key("working_dir", Text, "The default working directory of all tasks."),
         key(
             "cache",
@@ -354,6 +362,13 @@ pub const TASK: Keys = Keys {
              `${name}` in a value is replaced by that parameter.",
         )
         .guide("reference/step-environment"),
+        key(
+            "pass_env",
+            List(&Text),
+            "The environment variables that the task gets from whoever submits the pipeline, in \
+             addition to the pipeline's `pass_env`. The shell's other variables are withheld.",
+        )
+        .guide("guides/parameters"),
         key(
             "with",
             Named(&Any),
@@ -876,6 +891,7 @@ pub const WAIT: Keys = Keys {
         ),
         poll_key("shell", SHELL),
         poll_key("env", Named(&Text)),
+        poll_key("pass_env", List(&Text)),
         poll_key("with", Named(&Any)),
         poll_key("working_dir", Text),
         poll_key("container", Either(&[Text, Null])),

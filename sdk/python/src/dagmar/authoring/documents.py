@@ -30,6 +30,8 @@ _RUN_OPTIONS = (
     *("name", "description", "time_limit", "fail_fast"),
     *("partition", "on", "max_runs", "deadline", "notify"),
 )
+#: `pass_env` is also a default of tasks, but only the top level reaches generated steps.
+_TOP_LEVEL_KEYS = (*_RUN_OPTIONS, "pass_env")
 
 
 def define(
@@ -49,7 +51,7 @@ def define(
     document = {
         locations.LOCATION_KEY: line,
         **constant_options(
-            {key: options[key] for key in _RUN_OPTIONS if options.get(key, "") != ""}
+            {key: options[key] for key in _TOP_LEVEL_KEYS if options.get(key, "") != ""}
         ),
         **({"parameters": declarations} if declarations else {}),
         **builder.document(),

@@ -32,7 +32,15 @@ from dagmar.runtime import calls, values
 _EVALUATE = f"{calls.__name__}:{calls.evaluate.__name__}"
 
 #: The options that decide whether a step can load a value.
-_ENVIRONMENT_OPTIONS = ("python", "container", "env", "working_dir", "requires", "cache")
+_ENVIRONMENT_OPTIONS = (
+    "python",
+    "container",
+    "env",
+    "pass_env",
+    "working_dir",
+    "requires",
+    "cache",
+)
 
 #: A constant is moved to a parameter if its JSON is longer, or matches `_NOT_INLINE`.
 _INLINE_CHARS_MAX = 4096

@@ -200,6 +200,8 @@ def merge(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, 
     for name in _MERGED:
         if isinstance(defaults.get(name), Mapping) and isinstance(own.get(name), Mapping):
             merged[name] = {**defaults[name], **own[name]}
+    if all(isinstance(keys.get("pass_env"), (list, tuple)) for keys in (defaults, own)):
+        merged["pass_env"] = [*defaults["pass_env"], *own["pass_env"]]
     # As in a pipeline file, these two opt out of a default `cache`.
     if "cache" not in own and (own.get("idempotent") is False or own.get("trace") is False):
         merged.pop("cache", None)

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 class TaskKeys(TypedDict, total=False):
     env: Mapping[str, Any]
+    pass_env: Sequence[str]
     working_dir: str | PathLike[str]
     container: str | bool
     secrets: Sequence[str]

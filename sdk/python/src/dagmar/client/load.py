@@ -49,6 +49,7 @@ def main(directory: str) -> None:
 
 def _load(request: dict[str, Any]) -> dict[str, Any]:
     file, start = request["file"], os.getcwd()
+    os.environ.update(request["variables"])
     module = programs.import_file(file, request["module"], request["search_path"])
     # Paths in the document are relative to the project, wherever the program has gone.
     os.chdir(start)

@@ -1,0 +1,82 @@
+//! `pass_env`: the names of the variables that steps get from their submitter.
+
+use dagmar_common::graph::{Graph, PassedVariables};
+
+use super::field_reader::Field;
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::source::{SourceSpan, Spanned};
+
+/// Adds the names of a file or a step to those that it has inherited.
+pub(super) fn read(field: Field<'_>, passed: &mut PassedVariables, report: &mut Report<'_>) {
+    let Some(list) = field.list(report) else {
+        return;
+    };
+    let mut names = Vec::new();
+    for value in list.iter() {
+        let item = Field { value, ..field };
+        if let Some(name) = item.text(report)
+            && check_name(name, report)
+        {
+            names.push(name.value.to_owned());
+            report
+                .passed_names
+                .entry(name.value.to_owned())
+                .or_insert(name.span);
+        }
+    }
+
+    let own = PassedVariables::named(names);
+    if let Err(error) = own.check_size() {
+        report.error(DiagnosticCode::Variable, field.key.span, error.to_string());
+        return;
+    }
+    passed.extend(&own);
+}
+
+fn check_name(name: Spanned<&str>, report: &mut Report<'_>) -> bool {
+    let inherited = report.inherited_variables.as_ref();
+    let help = if !PassedVariables::is_exact_name(name.value) {
+        "list exact names, such as `MODEL_NAME`; to set a value, use `env`"
+    } else if PassedVariables::is_reserved(name.value) {
+        "remove it; Dagmar decides which value each step gets"
+    } else if report.is_dynamic && !inherited.is_some_and(|passed| passed.contains(name.value)) {
+        "add it to `pass_env` of the top-level pipeline, since variables are read before steps are \
+         generated"
+    } else {
+        return true;
+    };
+
+    let message = format!("`pass_env` cannot pass `{}`", sanitize(name.value));
+    report
+        .error(DiagnosticCode::Variable, name.span, message)
+        .help(help);
+    false
+}
+
+/// Checks the variables of all steps together: no step may pass what another one keeps secret.
+pub(crate) fn check(graph: &Graph, report: &mut Report<'_>) {
+    let Some(passed) = graph.passed_variables() else {
+        return;
+    };
+    if let Err(error) = passed.check_size() {
+        report.error(
+            DiagnosticCode::Variable,
+            SourceSpan::default(),
+            error.to_string(),
+        );
+    }
+
+    for task in &graph.tasks {
+        for secret in task.secrets.exposed() {
+            let Some(name) = passed.holder_of(&task.secrets.source, secret) else {
+                continue;
+            };
+            let span = report.passed_names.get(&name).copied().unwrap_or_default();
+            let message = format!("`pass_env` cannot pass `{name}`, which holds a secret");
+            let help = "passed values are recorded in clear text; list it only under `secrets`";
+            report
+                .error(DiagnosticCode::Variable, span, message)
+                .help(help);
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! The client's part of `pass_env` (decision 0109).
+//!
+//! Variables are read only while a pipeline that the caller has named is compiled. A record never
+//! decides which ones are read, and only the caller's own record supplies values.
+
+use dagmar_api::Notices;
+use dagmar_common::error::{Error, sanitize};
+use dagmar_common::graph::{PassedVariables, has_pass_env};
+use dagmar_common::host_variables;
+use dagmar_common::ids::RunId;
+use dagmar_compiler::{CompiledPipeline, PipelineSource};
+
+use crate::SubmissionBuilder;
+
+/// Together, these keep the names far below the size limit of a run's context.
+const SHELL_VARIABLES_MAX: usize = 1_000;
+const NAME_BYTES_MAX: usize = 128;
+/// Every shell sets these again, so no step misses them.
+const SET_BY_SHELLS: [&str; 4] = ["_", "OLDPWD", "PWD", "SHLVL"];
+
+impl SubmissionBuilder<'_> {
+    /// Like [`Self::load`], for a pipeline that continues or repeats `run`. A passed variable that
+    /// is not set now keeps the value that it had in that run.
+    pub fn load_like(&self, source: &mut PipelineSource, run: &RunId) -> Result<(), Error> {
+        let mut unloaded = source.clone();
+        self.load(source)?;
+
+        let run_log = self.service.run_log(run)?;
+        if has_pass_env(&run_log.graph) != Ok(true) {
+            return Ok(());
+        }
+        let recorded = run_log
+            .decode_graph()?
+            .passed_variables()
+            .unwrap_or_default();
+
+        // An inline pipeline comes from a program that has already seen the variable unset.
+        let may_keep = unloaded.text.is_none() && self.origin(&run_log.record)?.own().is_some();
+        for (name, current) in passed_by(source).iter() {
+            let earlier = recorded.value(name);
+            if current == earlier || !recorded.contains(name) {
+                continue;
+            }
+
+            let before = describe(name, earlier);
+            if let (None, Some(value), true) = (current, earlier, may_keep) {
+                self.notices.info(format!("keeping {before} from {run}"));
+                unloaded
+                    .recorded_variables
+                    .insert(name.to_owned(), value.to_owned());
+            } else {
+                let now = describe(name, current);
+                self.notices
+                    .warn(format!("passing {now}, but {run} had {before}"));
+            }
+        }
+
+        // A program must define its pipeline with the values that its steps will get.
+        if !unloaded.recorded_variables.is_empty() {
+            *source = unloaded;
+            self.load(source)?;
+        }
+        Ok(())
+    }
+}
+
+/// Empty for a pipeline with errors, which the caller finds when it compiles the pipeline.
+fn passed_by(source: &PipelineSource) -> PassedVariables {
+    let source = PipelineSource {
+        is_graph_only: true,
+        rejects_undeclared: false,
+        ..source.clone()
+    };
+    let compiled = source.compile().ok();
+    compiled
+        .and_then(|pipeline| pipeline.passed)
+        .unwrap_or_default()
+}
+
+/// Tells the user which values a deployment, a schedule or an export keeps for all of its runs.
+pub fn report_stored(pipeline: &CompiledPipeline, notices: &Notices) {
+    for (name, value) in pipeline.passed.iter().flat_map(PassedVariables::iter) {
+        notices.info(format!("every run will have {}", describe(name, value)));
+    }
+}
+
+fn describe(name: &str, value: Option<&str>) -> String {
+    match value {
+        Some(value) => format!("{name}={}", sanitize(value)),
+        None => format!("no {name}"),
+    }
+}
+
+/// The variables of this process that a local step with `pass_env` gets only if it lists them.
+pub(crate) fn shell_variables() -> Vec<String> {
+    let mut names: Vec<String> = std::env::vars_os()
+        .filter_map(|(name, _)| name.into_string().ok())
+        .filter(|name| can_be_missed(name))
+        .collect();
+    names.sort();
+    names.truncate(SHELL_VARIABLES_MAX);
+    names
+}
+
+fn can_be_missed(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX
+        && !host_variables::is_kept_locally(name)
+        && !PassedVariables::is_reserved(name)
+        && !SET_BY_SHELLS.contains(&name)
+}
