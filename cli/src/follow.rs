@@ -198,6 +198,7 @@ pub fn wait(
         has_output: true,
         ran_in_place: false,
         may_use_cache: true,
+        may_fork: true,
         warnings: Vec::new(),
     };
     report_end(session, completion, options, display.has_listed_failures)

@@ -68,6 +68,10 @@ pub const PRIORITY_MAX: i32 = 1_000_000;
 pub const PLACEMENT_ENTRIES_MAX: usize = 64;
 /// One argument of a command; this is Linux's limit.
 pub const COMMAND_ARGUMENT_BYTES_MAX: usize = (128 << 10) - 1;
+/// Modules that `warm` lists.
+pub const WARM_MODULES_MAX: usize = 64;
+/// The name of a module that `warm` lists.
+pub const WARM_MODULE_BYTES_MAX: usize = 256;
 /// One script; the rest of the argument is reserved for the worker's preamble.
 pub const SCRIPT_BYTES_MAX: usize = 127 << 10;
 /// All words of a command together; more is rejected by the compiler.

@@ -31,6 +31,8 @@ pub enum OutputKind {
     Environment,
     /// A [`crate::record::SuccessMark`]. It has no name.
     SuccessMark,
+    /// The modules that the step should list under `warm`, separated by `, `. It has no name.
+    SlowImports,
 }
 
 /// What identifies an output within its step.
@@ -41,7 +43,7 @@ pub struct OutputId<'a> {
 }
 
 impl OutputKind {
-    pub const ALL: [OutputKind; 11] = [
+    pub const ALL: [OutputKind; 12] = [
         OutputKind::Parameter,
         OutputKind::File,
         OutputKind::Metric,
@@ -53,6 +55,7 @@ impl OutputKind {
         OutputKind::Trace,
         OutputKind::Environment,
         OutputKind::SuccessMark,
+        OutputKind::SlowImports,
     ];
 
     /// The start of the keys of this kind, which is a stored format. Each prefix has a space, which
@@ -71,6 +74,7 @@ impl OutputKind {
             OutputKind::Trace => "step trace",
             OutputKind::Environment => "ran in",
             OutputKind::SuccessMark => "success mark",
+            OutputKind::SlowImports => "slow imports",
         }
     }
 

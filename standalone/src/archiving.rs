@@ -35,7 +35,9 @@ pub fn archive(
         pipeline: &pipeline,
         logs: Some(&segments),
     };
-    let may_use_cache = run_log.decode_graph()?.has_cached_tasks();
+    let graph = run_log.decode_graph()?;
+    let may_use_cache = graph.has_cached_tasks();
+    let may_fork = graph.has_forked_tasks();
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
     keep_origin(project, live)?;
@@ -65,6 +67,7 @@ pub fn archive(
         has_output,
         ran_in_place,
         may_use_cache,
+        may_fork,
         warnings,
     })
 }

@@ -74,9 +74,10 @@ def python_map(count, more=""):
 def warm():
     """A warm step beyond a fork, and a map of 10,000 of them beside a loop of forks: bare ones, and
     those that import the module and call the function."""
-    few, many = run(python_map(200)), run(python_map(2200))
+    listed = "warm: [pandas]\n"
+    few, many = run(python_map(200, listed)), run(python_map(2200, listed))
     step = (many[1] - few[1]) / 2
-    elapsed, _ = run(python_map(10_000))
+    elapsed, _ = run(python_map(10_000, listed))
     print(f"warm step {step:.2f} ms of CPU, map of 10,000: {10_000 / elapsed:.0f}/s")
     for kind in ("bare", "calling"):
         _, forked, _ = measure([PYTHON, "-c", FORKS, "2000", "1", kind])
@@ -87,6 +88,12 @@ def warm():
             f"{kind} fork {fork:.2f} ms, beyond it {step - fork:.2f};"
             f" loop {10_000 / loop:.0f}/s, the map {loop / elapsed:.2f} x"
         )
+
+
+def default():
+    """A step without `warm`, which imports pandas itself."""
+    few, many = (run(python_map(count))[1] for count in (5, 45))
+    print(f"default step {(many - few) * 25:.0f} ms of CPU")
 
 
 def cold():
@@ -158,7 +165,7 @@ def when():
 
 def main():
     os.environ["PYTHONDONTWRITEBYTECODE"] = ""
-    benchmarks = [warm, cold, lint, chain, stubs, when]
+    benchmarks = [warm, default, cold, lint, chain, stubs, when]
     chosen = [one for one in benchmarks if not sys.argv[2:] or one.__name__ in sys.argv[2:]]
     with tempfile.TemporaryDirectory() as workdir:
         os.chdir(workdir)

@@ -150,22 +150,17 @@ fn a_run_has_its_own_home_and_shares_only_the_cache_of_its_namespace() {
     assert_eq!(found, ["", "XDG_CACHE_HOME\n", ""]);
 
     let body = "os.mkdir(os.path.expanduser('~/x')); print(open('/proc/self/cmdline').read())";
-    teams
-        .0
-        .project
-        .write("work.py", &format!("import os\ndef f(): {body}"));
-    for (name, is_forked) in [
-        ("ml/c", false),
-        ("ml/d", true),
-        ("ml/e", true),
-        ("etl/c", false),
-    ] {
-        teams.submit(name, json!({"command_type": "python", "command": "work.f"}));
-        assert_eq!(
-            teams.finish(name).contains("forkserver"),
-            is_forked,
-            "{name}"
-        );
+    teams.0.project.write(
+        "work.py",
+        &format!("import os\ndef nothing(): pass\ndef f(): {body}"),
+    );
+    let steps = json!({
+        "first": {"command_type": "python", "command": "work.nothing"},
+        "a": {"command_type": "python", "command": "work.f", "needs": ["first"]},
+    });
+    for name in ["ml/c", "ml/d", "etl/c"] {
+        teams.submit_pipeline(name, &json!({"steps": steps}));
+        assert!(teams.finish(name).contains("forkserver"), "{name}");
     }
 
     assert_success(teams.dagmar("rm", "etl/a"));

@@ -12,6 +12,7 @@ use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::cache_report::CacheReport;
 use crate::render::failure_report::Failures;
+use crate::render::slow_imports::SlowImports;
 use crate::render::unstored_files::UnstoredFiles;
 use crate::render::{self, progress};
 use crate::session::{RunTarget, Session, print_line, print_lines};
@@ -85,7 +86,7 @@ fn print_result(
     }
 }
 
-/// Prints cache lookups, files that were not stored and failures, with the commands to run next.
+/// Prints cache lookups, slow imports, unstored files and failures, with the commands to run next.
 fn print_advice(
     session: &Session,
     completion: &CompletedRun,
@@ -96,13 +97,19 @@ fn print_advice(
 
     let mut failures = Failures::default();
     let mut unstored = UnstoredFiles::default();
+    let mut imports = SlowImports::default();
     let mut cache = CacheReport::of(summary);
-    if summary.counts.failed > 0 || !completion.ran_in_place || completion.may_use_cache {
+    if summary.counts.failed > 0
+        || !completion.ran_in_place
+        || completion.may_use_cache
+        || completion.may_fork
+    {
         for entry in session.service.run_log(run)?.entries {
             let entry = entry?;
             failures.push(&entry);
             unstored.push(&entry);
             cache.push(&entry);
+            imports.push(&entry);
         }
     }
 
@@ -117,6 +124,7 @@ fn print_advice(
     let mut lines = cache.lines(run, |blob| {
         step_trace::download(&*session.service, blob).ok()
     });
+    lines.extend(imports.lines());
     lines.extend(unstored.lines());
     lines.extend(failure_lines);
     if has_failures {

@@ -32,6 +32,7 @@ pub mod reproduction;
 pub mod runs;
 pub mod schedules;
 pub mod screen;
+pub mod slow_imports;
 pub mod step_output;
 pub mod suggestions;
 mod table;

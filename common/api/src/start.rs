@@ -99,6 +99,8 @@ pub struct CompletedRun {
     pub ran_in_place: bool,
     /// False if no step has `cache`, which saves a report from reading the run log.
     pub may_use_cache: bool,
+    /// False if no step can have been forked, and so none has timed its imports.
+    pub may_fork: bool,
     /// Failures that did not affect the result, such as an unreachable run sink.
     pub warnings: Vec<String>,
 }

@@ -14,7 +14,7 @@ use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::limits::{
     ATTEMPTS_MAX, COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX,
     LOOP_ITERATIONS_MAX, PIPELINE_DEPTH_MAX, SCRIPT_BYTES_MAX, SECTION_EDGES_MAX,
-    SECTION_NODES_MAX,
+    SECTION_NODES_MAX, WARM_MODULES_MAX,
 };
 use crate::parameter;
 use crate::template::Template;
@@ -444,6 +444,7 @@ fn verify_python_function(function: &PythonFunction) -> Result<(), &'static str>
         import_as,
         is_reducer,
         python_values,
+        warm_modules,
         ..
     } = function;
     let is_text = !path.trim().is_empty() && !path.contains('\0');
@@ -452,6 +453,10 @@ fn verify_python_function(function: &PythonFunction) -> Result<(), &'static str>
 
     let is_valid = interpreter.as_ref().is_none_or(|path| !path.contains('\0'))
         && names.all(|name| PythonFunction::is_identifier(name))
+        && warm_modules.len() <= WARM_MODULES_MAX
+        && warm_modules
+            .iter()
+            .all(|name| PythonFunction::is_warm_module(name))
         && (PythonFunction::is_path(path) || is_expression)
         && path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
     if is_valid {

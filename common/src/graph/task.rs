@@ -14,6 +14,7 @@ use super::{
     StepArgument,
 };
 use crate::code_identity::PINNED_IMAGE_VARIABLE;
+use crate::limits::WARM_MODULE_BYTES_MAX;
 use crate::plugin::Plugin;
 use crate::time::Span;
 use crate::value::Value;
@@ -272,6 +273,7 @@ impl Task {
                 is_reducer: _,
                 // These choose between a fresh, a forked and a resident process.
                 cold_start: _,
+                warm_modules: _,
                 is_resident: _,
             } = function;
             (path, interpreter, import_as, conversion).hash(hasher);
@@ -311,6 +313,7 @@ fn describe_python_function(function: &PythonFunction, fields: &mut FieldList<'_
         import_as,
         is_reducer,
         cold_start,
+        warm_modules,
         is_resident,
         conversion,
         python_values,
@@ -329,6 +332,8 @@ fn describe_python_function(function: &PythonFunction, fields: &mut FieldList<'_
     // `warm` can change the result: preloaded packages are imported without parameters or secrets.
     if *cold_start {
         fields.set(Computation, "warm", json!(false));
+    } else if !warm_modules.is_empty() {
+        fields.set(Computation, "warm", json!(warm_modules));
     }
     if *is_resident {
         fields.set(Policy, "reuse", json!(true));
@@ -857,6 +862,8 @@ pub struct PythonFunction {
     pub is_reducer: bool,
     /// Whether the function always gets a fresh interpreter instead of a fork of a warm one.
     pub cold_start: bool,
+    /// The installed modules that the interpreter imports, in this order, before it is forked.
+    pub warm_modules: Vec<String>,
     /// `reuse`: a resident process serves all attempts of this function in a run.
     pub is_resident: bool,
     pub conversion: ValueConversion,
@@ -938,6 +945,11 @@ impl PythonFunction {
             .strip_prefix("lambda")
             .filter(|rest| rest.contains(':'));
         rest.is_some_and(|rest| !rest.starts_with(|c: char| c.is_alphanumeric() || c == '_'))
+    }
+
+    /// Whether `warm` can list a text.
+    pub fn is_warm_module(text: &str) -> bool {
+        text.len() <= WARM_MODULE_BYTES_MAX && Self::is_module(text)
     }
 
     /// Whether a text can be the path of a module.

@@ -214,6 +214,9 @@ mod tests {
             function(task).conversion = ValueConversion::All;
         });
         check("warm", Computation, |task| function(task).cold_start = true);
+        check("warm", Computation, |task| {
+            function(task).warm_modules = vec!["torch".into()];
+        });
         check("executor", Computation, |task| {
             task.environment.executor = None;
         });

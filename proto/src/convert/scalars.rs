@@ -124,6 +124,7 @@ fn output_kind(kind: OutputKind) -> v1::OutputKind {
         OutputKind::Trace => v1::OutputKind::Trace,
         OutputKind::Environment => v1::OutputKind::Environment,
         OutputKind::SuccessMark => v1::OutputKind::SuccessMark,
+        OutputKind::SlowImports => v1::OutputKind::SlowImports,
     }
 }
 

@@ -1,4 +1,4 @@
-"""Warm steps: functions that are forked from a server which has already done their imports."""
+"""Warm steps: functions that are forked from a server which has imported what `warm` lists."""
 
 from __future__ import annotations
 
@@ -11,6 +11,17 @@ from typing import Any
 import pytest
 
 from harness import TIMEOUT_SECONDS, Project, wait_until
+
+#: Stands in for torch, which `tests/ecosystem` runs.
+TORCH = """
+    import os
+    class Generator:
+        def seed(self): self.value = int.from_bytes(os.urandom(8), "big")
+    default_generator = Generator()
+    default_generator.seed()
+    def initial_seed(): return default_generator.value
+    def rand(): return str(default_generator.value)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -69,28 +80,87 @@ def test_forks_close_files_and_find_modules_like_a_cold_start(project: Project) 
         "check": call("leftovers.check", needs=["open", "native"]),
         "optional": call("leftovers.find_optional_module", after="check"),
     }
-    project.run(warm_pipeline(steps, "leftovers", env={"PYTHONPATH": "site-packages"}))
+    project.run(
+        warm_pipeline(steps, "leftovers", warm=["library"], env={"PYTHONPATH": "site-packages"})
+    )
 
 
-def test_precompiled_code_is_used_until_its_source_changes(project: Project) -> None:
-    steps = {
-        "edit": call("self_editing.edit"),
-        "clean": shell("rm -rf __pycache__", after="edit"),
-        "report": call("self_editing.report", after="clean"),
-    }
-    project.run(warm_pipeline(steps, "self_editing"))
-    assert project.logs("report") == "edited True\n"
+@pytest.mark.parametrize("warm", [True, ["library"]], ids=["default", "listed"])
+def test_only_listed_packages_are_preloaded(project: Project, warm: object) -> None:
+    for name in ("library", "other"):
+        project.write(f"site-packages/{name}.py", "import os\nPID = os.getpid()")
+    project.write(
+        "probe.py",
+        """
+        import os, library, other
+        from steps import is_forked
+        def shared(): print(is_forked(), library.PID != os.getpid(), other.PID != os.getpid())
+        """,
+    )
+    steps = {"shared": call("probe.shared")}
+    project.run(warm_pipeline(steps, "probe", warm=warm, env={"PYTHONPATH": "site-packages"}))
+    assert project.logs("shared") == f"True {warm is not True} False\n"
 
 
-def test_fast_import_matches_a_regular_import(project: Project) -> None:
-    steps = {
-        "compare": call("self_hiding.compare"),
-        "raise": call("self_hiding.is_forked", after="compare", on_failure="report"),
-        "report": {"command_type": "python", "command": "self_hiding.is_forked"},
-    }
-    project.run(warm_pipeline(steps, "self_hiding"), expect=None)
-    assert project.logs("report") == "package\n"
-    assert project.logs("raise").count('File "') == 2
+def test_default_fork_has_the_modules_and_hooks_of_a_new_interpreter(project: Project) -> None:
+    project.write(
+        "probe.py",
+        """
+        import os, sys
+        def describe():
+            names = {name.partition(".")[0] for name in sys.modules}
+            print(sorted(names.difference(sys.builtin_module_names)), hash("text"))
+            print(type(sys.path), os.putenv, len(sys.meta_path), len(sys.path_hooks))
+        """,
+    )
+    steps = {"forked": call("probe.describe"), "new": call("probe.describe", warm=False)}
+    project.run(warm_pipeline(steps, env={"PYTHONHASHSEED": 7}))
+    assert project.logs("forked") == project.logs("new")
+
+
+def test_native_exit_handlers_of_an_imported_package_run(project: Project) -> None:
+    project.write(
+        "site-packages/library.py",
+        """
+        import ctypes
+        libc = ctypes.CDLL(None)
+        libc.strdup.restype = ctypes.c_void_p
+        def register(): libc.__cxa_atexit(libc.puts, ctypes.c_void_p(libc.strdup(b"bye")), None)
+        """,
+    )
+    steps = {"exit": call("library.register")}
+    project.run(warm_pipeline(steps, env={"PYTHONPATH": "site-packages"}))
+    assert project.logs("exit") == "bye\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "warm", "expected"),
+    [
+        ("import slow.part\ndef f(): pass", True, "slow, slow.part"),
+        ("def f(): import quick, slow", True, "slow"),
+        ("def f(): import slow", ["quick"], "quick, slow"),
+        ("def f(): import slow", ["slow"], None),
+        ("def f(): import slow", False, None),
+        ("import slow, time\ndef f(): time.now += 2", True, None),
+    ],
+)
+def test_summary_suggests_warm_if_imports_dominate_a_map(
+    project: Project, source: str, warm: object, expected: str | None
+) -> None:
+    clock = "import time\ntime.now = 0\ntime.perf_counter = lambda: time.now"
+    project.write("site-packages/sitecustomize.py", clock)
+    project.write("site-packages/quick.py")
+    for name in ("__init__", "part"):
+        project.write(f"site-packages/slow/{name}.py", "import time\ntime.now += 1")
+    project.write("work.py", source)
+    branch = {"steps": {"fit": {"command_type": "python", "command": "work.f", "warm": warm}}}
+    each = {"type": "map", "iterate_on": "items", "iterate_as": "item", "branch": branch}
+    settings = {"env": {"PYTHONPATH": "site-packages"}, "parameters": {"items": list("abcd")}}
+    project.write("pipeline.yaml", json.dumps({**settings, "steps": {"each": each}}))
+
+    summary = project.dagmar("run").stderr
+    assert ("slow imports: each[*].fit" in summary) == (expected is not None)
+    assert expected is None or f"warm: [{expected}]" in summary
 
 
 def test_forks_have_their_own_random_numbers_and_variables(project: Project) -> None:
@@ -103,6 +173,7 @@ def test_forks_have_their_own_random_numbers_and_variables(project: Project) -> 
         MODE = os.environ.get("MODE")
         """,
     )
+    project.write("site-packages/torch.py", TORCH)
     draw = {"command_type": "python", "command": "draws.draw", "returns": ["numbers", "forked"]}
     steps = {
         "each": {
@@ -116,7 +187,9 @@ def test_forks_have_their_own_random_numbers_and_variables(project: Project) -> 
         "variable": call("sets_variable.check"),
     }
     env, parameters = {"PYTHONPATH": "site-packages"}, {"items": ["a", "b", "c"]}
-    project.run(warm_pipeline(steps, "draws", env=env, parameters=parameters))
+    project.run(
+        warm_pipeline(steps, "draws", warm=["library", "torch"], env=env, parameters=parameters)
+    )
 
 
 def start_waiting(project: Project, steps: dict[str, Any]) -> tuple[subprocess.Popen[str], int]:
@@ -164,6 +237,11 @@ HAZARDS = {
     "output": ("print('hello')", "an import prints 'hello'"),
     "logging": ("import logging\nlogging.basicConfig()", "an import configures the root logger"),
     "atexit": ("import tempfile\nhandle = tempfile.TemporaryDirectory()", "an `atexit` handler"),
+    "project": ("import steps", "`library` cannot be imported from the installed packages"),
+    "editable": ("import sys\nsys.path.append('editable')\nimport linked", "`linked` is imported"),
+    "random": ("import random\nrandom.seed(1)", "an import seeds `random`"),
+    "numpy": ("import numpy\nnumpy.random.seed(1)", "an import seeds NumPy"),
+    "torch": ("import torch\ntorch.default_generator.value = 1", "an import seeds torch"),
     "cwd": ("import os\nROOT = os.getcwd()", "`library.ROOT` stores the working directory"),
 }
 
@@ -175,18 +253,22 @@ def test_steps_start_cold_if_a_package_cannot_be_shared(
     source, expected = HAZARDS[hazard]
     marker = "warm starts are disabled for Python steps: "
     project.write("site-packages/library.py", source)
+    project.write("site-packages/torch.py", TORCH)
+    project.write("editable/linked.py")
     project.write(
         "probe.py",
         f"import library\ndef is_logged(): return {marker!r} in open('{project / 'log'}').read()",
     )
-    project.write("pipeline.yaml", json.dumps({"steps": {"a": repeat_until("probe.is_logged")}}))
+    steps = {"a": repeat_until("probe.is_logged"), "b": call("probe.is_logged", after="a")}
+    project.write("pipeline.yaml", json.dumps({"warm": ["library"], "steps": steps}))
     monkeypatch.setenv("PYTHONPATH", str(project / "site-packages"))
     monkeypatch.setenv("DAGMAR_LOG", "info")
-    run = project.start("run", *(["--isolated"] if hazard == "cwd" else []))
+    run = project.start("run", "--run-id", "r", *(["--isolated"] if hazard == "cwd" else []))
     assert run.wait(TIMEOUT_SECONDS) == 0, project.read("log")
     lines = project.read("log").splitlines()
     [reason] = [line.partition(marker)[2] for line in lines if marker in line]
     assert reason.startswith(expected)
+    assert f"`warm` has no effect: {expected}" in project.logs("b")
     project.wait_until_idle()
 
 

@@ -1647,7 +1647,7 @@ export interface components {
          * @description What a NamedValue holds.
          * @enum {string}
          */
-        OutputKind: "OUTPUT_KIND_UNSPECIFIED" | "OUTPUT_KIND_PARAMETER" | "OUTPUT_KIND_FILE" | "OUTPUT_KIND_METRIC" | "OUTPUT_KIND_CODE_IDENTITY" | "OUTPUT_KIND_FILE_REQUEST" | "OUTPUT_KIND_UNSTORED_FILES" | "OUTPUT_KIND_CACHE_STATUS" | "OUTPUT_KIND_TRACE" | "OUTPUT_KIND_ENVIRONMENT" | "OUTPUT_KIND_METRIC_SERIES" | "OUTPUT_KIND_SUCCESS_MARK";
+        OutputKind: "OUTPUT_KIND_UNSPECIFIED" | "OUTPUT_KIND_PARAMETER" | "OUTPUT_KIND_FILE" | "OUTPUT_KIND_METRIC" | "OUTPUT_KIND_CODE_IDENTITY" | "OUTPUT_KIND_FILE_REQUEST" | "OUTPUT_KIND_UNSTORED_FILES" | "OUTPUT_KIND_CACHE_STATUS" | "OUTPUT_KIND_TRACE" | "OUTPUT_KIND_ENVIRONMENT" | "OUTPUT_KIND_METRIC_SERIES" | "OUTPUT_KIND_SUCCESS_MARK" | "OUTPUT_KIND_SLOW_IMPORTS";
         /** @description Where a small file is in a blob that holds many. Download the blob with BlobService.GetBlobs. */
         PackLocation: {
             /** @description The hash of the blob, in hexadecimal. */

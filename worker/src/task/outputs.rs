@@ -35,6 +35,8 @@ pub const MARK: char = '\u{1e}';
 const CODE: &str = "\u{1e}code ";
 /// The prefix of a line that names a file to store.
 const PUT_FILE: &str = "\u{1e}put file=";
+/// The prefix of a line with the modules that the step should list under `warm`.
+const SLOW_IMPORTS: &str = "\u{1e}slow imports=";
 
 const EXECUTABLE_KEYS: [&str; 2] = [OBJECT_KEY, EXPRESSION_KEY];
 
@@ -401,6 +403,13 @@ fn parse_other(line: &str) -> Option<Option<OutputValue>> {
     let text = |json| Value::parse(json).ok().and_then(|json| json.as_text());
     if let Some(path) = line.strip_prefix(PUT_FILE) {
         return Some(text(path).map(|path| artifact::file_request(&path)));
+    }
+    if let Some(modules) = line.strip_prefix(SLOW_IMPORTS) {
+        return Some(text(modules).map(|modules| OutputValue {
+            key: OutputKind::SlowImports.key(""),
+            value: Value::text(&modules),
+            source: OutputSource::File,
+        }));
     }
     let (kind, identifier) = line.strip_prefix(CODE)?.split_once('=')?;
     Some(text(identifier).map(|identifier| code_identity::output(kind, &identifier)))

@@ -98,10 +98,10 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/forkserver/hazards.py",
     "runtime/forkserver/import_guard.py",
     "runtime/forkserver/main.py",
-    "runtime/forkserver/precompiled.py",
     "runtime/forkserver/reseed.py",
     "runtime/forkserver/server.py",
     "runtime/forkserver/warmup.py",
+    "runtime/libraries.py",
     "runtime/main.py",
     "runtime/metrics.py",
     "runtime/notebook.py",
@@ -109,11 +109,11 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/outputs.py",
     "runtime/parameters.py",
     "runtime/plain_calls.py",
-    "runtime/preload.py",
     "runtime/proxy.py",
     "runtime/resident.py",
     "runtime/results.py",
     "runtime/runner.py",
+    "runtime/slow_imports.py",
     "runtime/staging.py",
     "runtime/startup/__init__.py",
     "runtime/startup/_dagmar_imports.py",
@@ -140,8 +140,6 @@ pub struct PythonSdk {
     library: PathBuf,
     /// The worker's own directory for Python.
     own_dir: PathBuf,
-    /// The part of `own_dir` that steps can write.
-    preload_dir: PathBuf,
     /// The virtual environment in which the worker was started.
     virtual_env: Option<PathBuf>,
     /// The directory of the environments that are built for steps; all workers of a user share it.
@@ -222,12 +220,6 @@ impl PythonSdk {
         let own_dir = root.join("python");
         fs::create_dir_all(&own_dir)?;
         let own_dir = fs::canonicalize(own_dir)?;
-        let mut preload_dir = own_dir.clone();
-        if let Some(user) = run_as::current() {
-            preload_dir.push("preload");
-            fs::create_dir_all(&preload_dir)?;
-            user.chown_tree(&preload_dir)?;
-        }
 
         let library = match shared.map(install_library) {
             Some(Ok(library)) => library,
@@ -241,7 +233,6 @@ impl PythonSdk {
         Ok(PythonSdk {
             library,
             own_dir,
-            preload_dir,
             virtual_env,
             environments,
             in_place: PathBuf::new(),
@@ -257,11 +248,6 @@ impl PythonSdk {
     /// may have no access to the user's.
     pub fn library_to_mount(&self) -> io::Result<PathBuf> {
         install_library(&self.own_dir)
-    }
-
-    /// The path of a file that a step writes for a fork server.
-    pub(super) fn preload_file(&self, name: &str) -> PathBuf {
-        self.preload_dir.join(name)
     }
 
     /// Names the project that outlives its trials.
@@ -440,7 +426,6 @@ mod tests {
             in_place: PathBuf::new(),
             library: root.clone(),
             own_dir: root.clone(),
-            preload_dir: root.clone(),
             virtual_env: virtual_env.map(|name| root.join(name)),
             environments: root.join("environments"),
         };
@@ -497,7 +482,7 @@ mod tests {
             assert_eq!(fs::read_to_string(path(name)).unwrap(), text);
         }
         assert_eq!(inode(), intact);
-        assert_ne!(first.preload_file("ahead"), second.preload_file("ahead"));
+        assert_ne!(first.own_dir, second.own_dir);
     }
 
     #[test]

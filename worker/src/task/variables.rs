@@ -36,6 +36,8 @@ pub const DATA_TOKEN: &str = "DAGMAR_DATA_TOKEN";
 
 /// The file in which the Python SDK describes a container, or the host of an executor plugin.
 pub const ENVIRONMENT_REPORT: &str = "DAGMAR_ENVIRONMENT_REPORT";
+/// Asks a Python function to time its imports. It holds the modules that `warm` already lists.
+pub const TIME_IMPORTS: &str = "DAGMAR_TIME_IMPORTS";
 /// The directory in which a managed environment finds the editable packages of the project.
 pub const EDITABLE_ROOT: &str = "DAGMAR_EDITABLE_ROOT";
 
@@ -57,7 +59,7 @@ pub const RESERVED: [&str; 35] = [
     RESIDENT_VARIABLE,
     TRACE_REPORT,
     ARGUMENTS,
-    "DAGMAR_AHEAD",
+    TIME_IMPORTS,
     "DAGMAR_PARAMETERS",
     "DAGMAR_LISTS",
     "DAGMAR_OUTPUT",

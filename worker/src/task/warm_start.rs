@@ -16,12 +16,14 @@ use super::environment::{BASE_ID, PYTHON_PATH, with_library};
 use super::location::{runs_directly, task_directory};
 use super::python::PythonSdk;
 use super::thread_counts;
+use super::variables::TIME_IMPORTS;
 use crate::limits::COLD_STEPS_MAX;
 use crate::untrusted_files;
 use crate::virtual_environment::VirtualEnvironment;
 
-/// The variable with the file in which the first function records the modules that it has loaded.
-const PRELOAD_VARIABLE: &str = "DAGMAR_AHEAD";
+/// The index of the item that times its imports. A smaller map would gain nothing from `warm`, and
+/// the first items also pay for reading the packages from disk.
+const TIMED_ITEM: &str = "3";
 
 /// Files in which a shim in PATH looks up what `python3` is in a directory.
 const VERSION_FILES: [&str; 3] = [".python-version", ".tool-versions", "mise.toml"];
@@ -75,21 +77,17 @@ impl ForkContext<'_> {
         }
     }
 
-    /// The list of modules to preload. Each combination of settings has its own file.
-    fn preload_file(
-        &self,
-        task: &Task,
-        interpreter: &Path,
-        argv: &PackedStrings,
-        changes: &PackedStrings,
-    ) -> PathBuf {
-        let mut key = [
-            argv.view().bytes(),
-            self.shared_project(),
-            b"\0",
-            changes.view().bytes(),
-        ]
-        .concat();
+    /// Tells apart servers that differ only by the directory in which they start.
+    fn directory_key(&self, function: &PythonFunction, task: &Task, interpreter: &Path) -> Digest {
+        let mut key = Vec::new();
+        // A package may read the working directory while it is imported.
+        if !function.warm_modules.is_empty()
+            && let Some(directory) = &task.environment.working_dir
+        {
+            key.extend(directory.as_bytes());
+        }
+        key.push(0);
+
         if interpreter.is_relative() {
             // Above their own directories, all copies find the same files.
             let top = if self.is_copy {
@@ -99,9 +97,7 @@ impl ForkContext<'_> {
             };
             key.extend(version_files(&task_directory(task, self.project), top));
         }
-
-        let name = format!("ahead-{}", &Digest::of(&key).to_string()[..16]);
-        self.python.preload_file(&name)
+        Digest::of(&key)
     }
 }
 
@@ -132,10 +128,16 @@ impl ColdSteps {
         let mut argv = PackedStrings::new();
         argv.push(interpreter.as_os_str().as_bytes());
         argv.push(server.as_os_str().as_bytes());
-        let preload_file = context.preload_file(task, &interpreter, &argv, &changes.pack());
-        argv.push(preload_file.as_os_str().as_bytes());
         argv.push(context.shared_project());
-        additions.set(PRELOAD_VARIABLE, preload_file.as_os_str().as_bytes());
+        let directory_key = context.directory_key(function, task, &interpreter);
+        argv.push(directory_key.to_string().as_bytes());
+        for module in &function.warm_modules {
+            argv.push(module.as_bytes());
+        }
+
+        if is_timed_item(&start.name.path) {
+            additions.set(TIME_IMPORTS, function.warm_modules.join(" ").as_bytes());
+        }
 
         // Preloaded modules remember these, so runs with their own homes share no server.
         for (name, value) in context.home_variables {
@@ -185,8 +187,17 @@ fn copy_thread_counts(from: &Variables, to: &mut Variables) {
     }
 }
 
+/// Selects one item of a step for each map or loop around it.
+fn is_timed_item(path: &str) -> bool {
+    let indices = path.split('.').filter(|part| is_index(part));
+    indices.filter(|index| *index != "0").eq([TIMED_ITEM])
+}
+
+fn is_index(part: &str) -> bool {
+    part.bytes().all(|byte| byte.is_ascii_digit())
+}
+
 fn step_of(name: &TrialName) -> StepKey {
-    let is_index = |part: &&str| part.bytes().all(|byte| byte.is_ascii_digit());
     let parts: Vec<&str> = name
         .path
         .split('.')

@@ -1,4 +1,4 @@
-//! Fork servers: Python interpreters that have already imported what their tasks need.
+//! Fork servers: Python interpreters that have loaded the runtime, and what `warm` lists.
 //!
 //! A fork server is started like a task, and speaks the socket protocol described in
 //! `sdk/python/src/dagmar/runtime/forkserver/server.py`. The server forks a task, but this supervisor
@@ -51,15 +51,14 @@ pub struct ForkKey {
     /// `name` removes one.
     pub environment: Arc<Environment>,
     pub changes: PackedStrings,
-    /// The interpreter, its program, the file with the names of modules to import, and more such
-    /// names. The file is written by the first task with this key.
+    /// The interpreter, its program, the project, a key, and then the modules to import.
     pub argv: PackedStrings,
 }
 
 impl ForkKey {
-    /// The file with the names of the modules to import.
-    fn modules_file(&self) -> Option<&CStr> {
-        self.argv.view().iter().nth(2)
+    fn has_modules(&self) -> bool {
+        const FIXED_ARGUMENTS: usize = 4;
+        self.argv.view().iter().count() > FIXED_ARGUMENTS
     }
 }
 
@@ -81,11 +80,16 @@ pub struct ForkServers {
 type Forks = Arc<Mutex<BTreeSet<u32>>>;
 
 enum ServerState {
+    /// One task had this key. A server pays off only if there is another.
+    SeenOnce,
     /// Tasks wait for the server until this time, and then start cold.
     Importing(Arc<ForkServer>, u64),
     Ready(Arc<ForkServer>),
-    /// Tasks with this key cannot be forked. The last of them arrived at this time.
-    Cold(u64),
+    /// Tasks with this key cannot be forked.
+    Cold {
+        reason: String,
+        last_task_us: u64,
+    },
 }
 
 /// A running fork server.
@@ -132,39 +136,30 @@ impl ForkServers {
         }
     }
 
-    /// Starts a server for this key, if there is none and the limit allows it.
+    /// Starts a server if this key was seen before, it has none, and the limit allows it.
     fn ensure_started(&self, key: &ForkKey, start: impl FnOnce() -> Result<ForkServer, i32>) {
         let mut servers = lock(&self.servers);
         let now = clock::boot_us();
-        servers.retain(|(other_key, state)| {
-            let is_expired =
-                matches!(state, ServerState::Cold(last) if now > last + COLD_KEY_TTL_US);
-            if is_expired && let Some(file) = other_key.modules_file() {
-                // Later pipelines can have other packages, which their first task records.
-                let _ = rustix::fs::unlink(file);
-            }
-            !is_expired
-        });
-        if servers.iter().any(|(other_key, _)| other_key == key) {
-            return;
-        }
-
+        servers.retain(|(_, state)| !state.is_expired(now));
         let running = servers
             .iter()
-            .filter(|(_, state)| !matches!(state, ServerState::Cold(_)))
+            .filter(|(_, state)| state.is_running())
             .count();
-        let has_modules_file = key
-            .modules_file()
-            .is_some_and(|file| rustix::fs::stat(file).is_ok());
-        if running < FORK_SERVERS_MAX && has_modules_file {
+
+        let Some((_, state)) = servers.iter_mut().find(|(other_key, _)| other_key == key) else {
             if servers.len() >= FORK_KEYS_MAX {
-                servers.retain(|(_, state)| !matches!(state, ServerState::Cold(_)));
+                servers.retain(|(_, state)| state.is_running());
             }
-            // If it cannot start, the task's cold start reports why.
-            if let Ok(server) = start() {
-                let until = now + FORK_SERVER_TIMEOUT_US;
-                servers.push((key.clone(), ServerState::Importing(server.into(), until)));
-            }
+            servers.push((key.clone(), ServerState::SeenOnce));
+            return;
+        };
+
+        // If it cannot start, the task's cold start reports why.
+        if matches!(state, ServerState::SeenOnce)
+            && running < FORK_SERVERS_MAX
+            && let Ok(server) = start()
+        {
+            *state = ServerState::Importing(server.into(), now + FORK_SERVER_TIMEOUT_US);
         }
     }
 
@@ -176,8 +171,11 @@ impl ForkServers {
                 let reason = server.failure_reason();
                 let is_cold = !reason.is_empty();
                 if is_cold {
-                    reasons.push(reason);
-                    *state = ServerState::Cold(clock::boot_us());
+                    reasons.push(reason.clone());
+                    *state = ServerState::Cold {
+                        reason,
+                        last_task_us: clock::boot_us(),
+                    };
                 }
                 is_cold
             }
@@ -191,12 +189,25 @@ impl ForkServers {
         reasons
     }
 
+    /// A line for the log of a task, if the modules that it lists cannot be shared.
+    pub fn warning_for(&self, key: &ForkKey) -> Option<String> {
+        let servers = lock(&self.servers);
+        let (_, state) = servers.iter().find(|(other_key, _)| other_key == key)?;
+        match state {
+            ServerState::Cold { reason, .. } if key.has_modules() => Some(format!(
+                "dagmar: `warm` has no effect: {reason}; remove the module that causes this from \
+                 the list, or use `reuse`\n"
+            )),
+            _ => None,
+        }
+    }
+
     /// The pids of servers and forks, which must not be treated as orphans.
     pub fn pids(&self) -> Vec<u32> {
         let servers = lock(&self.servers);
         let fork_servers = servers.iter().filter_map(|(_, state)| match state {
             ServerState::Importing(server, _) | ServerState::Ready(server) => Some(server.pid),
-            ServerState::Cold(_) => None,
+            ServerState::SeenOnce | ServerState::Cold { .. } => None,
         });
         fork_servers
             .chain(lock(&self.forks).iter().copied())
@@ -269,6 +280,14 @@ impl ForkServers {
 }
 
 impl ServerState {
+    fn is_running(&self) -> bool {
+        matches!(self, ServerState::Importing(..) | ServerState::Ready(_))
+    }
+
+    fn is_expired(&self, now: u64) -> bool {
+        matches!(self, ServerState::Cold { last_task_us, .. } if now > last_task_us + COLD_KEY_TTL_US)
+    }
+
     /// Reads the server's status, when a task needs it.
     fn advance(&mut self, now: u64) {
         match self {
@@ -280,8 +299,8 @@ impl ServerState {
                     *self = ServerState::Ready(server.clone());
                 }
             }
-            ServerState::Ready(_) => {}
-            ServerState::Cold(last) => *last = now,
+            ServerState::SeenOnce | ServerState::Ready(_) => {}
+            ServerState::Cold { last_task_us, .. } => *last_task_us = now,
         }
     }
 }

@@ -89,8 +89,7 @@ pub const BEST_EFFORT_OOM_SCORE: i64 = 1_000;
 /// after a minute without tasks.
 pub const FORK_SERVERS_MAX: usize = 4;
 
-/// Fork keys remembered because their server could not fork. Above this number they are forgotten,
-/// and get a new server.
+/// Fork keys that are remembered. Above this number, those without a server are forgotten.
 pub const FORK_KEYS_MAX: usize = 64;
 
 /// How long a fork server may take to respond before it is killed. Its forks keep running.

@@ -142,6 +142,14 @@ impl SpawnContext {
             .as_ref()
             .and_then(|cgroup| Cgroup::create(&cgroup.parents, cgroup.fence, job.limits).ok());
 
+        if server.is_none()
+            && let Some(key) = &job.fork_key
+            && let Some(warning) = self.fork_servers.warning_for(key)
+        {
+            // One line always fits into the empty pipe.
+            let _ = rustix::io::write(&stderr_end, warning.as_bytes());
+        }
+
         let wall_us = clock::wall_us();
         let boot_us = clock::boot_us();
         let fork = server.and_then(|server| {

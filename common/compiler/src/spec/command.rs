@@ -152,6 +152,7 @@ fn python(path: &str, defaults: &Defaults<'_>, is_reducer: bool) -> Function {
         import_as: defaults.import_as.clone(),
         is_reducer,
         cold_start: defaults.cold_start,
+        warm_modules: defaults.warm_modules.clone(),
         is_resident: defaults.is_resident && !is_reducer,
         conversion: defaults.conversion,
         python_values: Vec::new(),

@@ -4,7 +4,7 @@ use dagmar_common::graph::{
     CacheDefaults, PythonFunction, SecretSource, Shell, TaskEnvironment, ValueConversion,
     is_env_name, is_image,
 };
-use dagmar_common::limits::ENV_BYTES_MAX;
+use dagmar_common::limits::{ENV_BYTES_MAX, WARM_MODULES_MAX};
 use dagmar_common::time::Span;
 
 use super::field_reader::{Field, Fields};
@@ -26,6 +26,8 @@ pub(crate) struct Defaults<'t> {
     pub import_as: Vec<String>,
     /// Each Python function gets a fresh interpreter instead of a fork.
     pub cold_start: bool,
+    /// The modules that an interpreter imports before it is forked.
+    pub warm_modules: Vec<String>,
     /// Python functions are served by resident processes.
     pub is_resident: bool,
     pub conversion: ValueConversion,
@@ -96,11 +98,8 @@ impl Defaults<'_> {
             merged.import_as = names;
         }
 
-        if let Some(warm) = fields
-            .get("warm")
-            .and_then(|field| read_warm(field, report))
-        {
-            merged.cold_start = !warm;
+        if let Some(field) = fields.get("warm") {
+            read_warm(field, &mut merged, report);
         }
 
         if let Some(converts) = fields
@@ -216,16 +215,41 @@ pub fn names_interpreter(field: Field<'_>) -> bool {
     }
 }
 
-fn read_warm(field: Field<'_>, report: &mut Report<'_>) -> Option<bool> {
-    if let View::List(_) = field.value.view() {
-        let message = "`warm` must be true or false, found a list";
-        let help = "to load a module once for many calls, set `reuse: true` on the step";
-        report
-            .error(DiagnosticCode::WrongType, field.key.span, message)
-            .help(help);
+/// Reads a boolean or a list of modules. Either replaces the list of the file.
+fn read_warm(field: Field<'_>, defaults: &mut Defaults<'_>, report: &mut Report<'_>) {
+    defaults.cold_start = false;
+    defaults.warm_modules.clear();
+    match field.value.view() {
+        View::List(_) => {
+            defaults.warm_modules = read_warm_modules(field, report).unwrap_or_default();
+        }
+        View::Scalar(scalar) if scalar.boolean().is_some() => {
+            defaults.cold_start = scalar.boolean() == Some(false);
+        }
+        _ => {
+            field.reject::<()>("true, false or a list such as `[torch]`", report);
+        }
+    }
+}
+
+fn read_warm_modules(field: Field<'_>, report: &mut Report<'_>) -> Option<Vec<String>> {
+    let modules = field.texts(report)?;
+    if modules.len() > WARM_MODULES_MAX {
+        let message = format!("`warm` can list at most {WARM_MODULES_MAX} modules");
+        report.error(DiagnosticCode::Command, field.key.span, message);
         return None;
     }
-    field.boolean(report)
+
+    for name in &modules {
+        if !PythonFunction::is_warm_module(name) {
+            let message = format!("invalid Python module name `{}`", sanitize(name));
+            report
+                .error(DiagnosticCode::Command, field.key.span, message)
+                .help("write it as in an `import` statement, such as `sklearn.svm`");
+            return None;
+        }
+    }
+    Some(modules)
 }
 
 /// Reads one name or a list of names of Python modules.

@@ -106,6 +106,24 @@ fn python_functions_are_recognized_and_validated() {
 }
 
 #[test]
+fn warm_of_a_step_replaces_the_list_of_the_file() {
+    for (own, expected) in [
+        ("", &["torch", "numpy"][..]),
+        (", warm: [sklearn.svm]", &["sklearn.svm"]),
+        (", warm: []", &[]),
+        (", warm: true", &[]),
+        (", warm: false", &[]),
+    ] {
+        let step = format!("{{command_type: python, command: a.b{own}}}");
+        let graph = graph(&format!("warm: [torch, numpy]\nsteps: {{a: {step}}}\n"));
+        let Function::Process(TaskCommand::Python(function)) = &graph.tasks[0].function else {
+            panic!("not a Python function");
+        };
+        assert_eq!(function.warm_modules, expected);
+    }
+}
+
+#[test]
 fn warm_selects_forking() {
     let warm = |text: &str| match &graph(text).tasks[0].function {
         Function::Process(TaskCommand::Python(function)) => !function.cold_start,
@@ -119,15 +137,15 @@ fn warm_selects_forking() {
     assert!(!all("warm: true\n", ", warm: false"));
 
     check(
-        "warm: [model]\nsteps: {a: {command: x.y, command_type: python}}\n",
+        "warm: [a b]\nsteps: {a: {command: x.y, command_type: python}}\n",
         &[
-            "1:1 E0104 `warm` must be true or false, found a list (to load a module once for many \
-           calls, set `reuse: true` on the step)",
+            "1:1 E0123 invalid Python module name `a b` (write it as in an `import` statement, \
+             such as `sklearn.svm`)",
         ],
     );
     check(
         "steps:\n  a: {command: x.y, command_type: python, warm: maybe}\n",
-        &["2:49 E0104 `warm` must be true or false, found a string"],
+        &["2:49 E0104 `warm` must be true, false or a list such as `[torch]`, found a string"],
     );
     check(
         "steps:\n  a: {command: x, warm: true}\n",

@@ -410,7 +410,7 @@ fn reserved_variables_are_never_inherited() {
 
         // Only some kinds of steps get these.
         let others = [
-            "DAGMAR_AHEAD",
+            "DAGMAR_TIME_IMPORTS",
             "DAGMAR_TRACED",
             "DAGMAR_RESIDENT",
             "DAGMAR_TRACE_REPORT",

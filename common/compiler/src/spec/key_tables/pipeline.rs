@@ -198,9 +198,13 @@ pub const PIPELINE: Keys = Keys {
             "The default Python interpreter or managed environment of all tasks.",
         )
         .guide("guides/python-steps"),
-        key("warm", Boolean, "The default of `warm` for all Python functions.")
-            .default("`true`")
-            .guide("guides/python-steps"),
+        key(
+            "warm",
+            Either(&[Boolean, List(&Text)]),
+            "The default of `warm` for all Python functions.",
+        )
+        .default("`true`")
+        .guide("guides/python-steps"),
         key(
             "convert_values",
             Boolean,
@@ -513,9 +517,10 @@ pub const TASK: Keys = Keys {
         .guide("guides/python-steps"),
         key(
             "warm",
-            Boolean,
-            "Start a Python function by forking an interpreter that has already imported its \
-             packages. `false` starts a new interpreter.",
+            Either(&[Boolean, List(&Text)]),
+            "The installed modules to import once, such as `[torch]`, in an interpreter that is \
+             then forked for each call of a Python function. `true` forks one without any \
+             packages, and `false` starts a new interpreter.",
         )
         .default("`true`")
         .guide("guides/python-steps"),
@@ -904,7 +909,7 @@ pub const WAIT: Keys = Keys {
         poll_key("mutex", Text),
         poll_key("pool", Text),
         poll_key("python", Either(&[Text, Mapping(&PYTHON)])),
-        poll_key("warm", Boolean),
+        poll_key("warm", Either(&[Boolean, List(&Text)])),
         poll_key("convert_values", Boolean),
         poll_key("import_as", Either(&[Text, List(&Text)])),
     ],

@@ -36,5 +36,5 @@ class TaskKeys(TypedDict, total=False):
 
 class PythonKeys(TypedDict, total=False):
     python: str | PathLike[str] | Mapping[str, Any] | bool
-    warm: bool
+    warm: bool | Sequence[str]
     reuse: bool

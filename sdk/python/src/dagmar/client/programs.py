@@ -14,11 +14,11 @@ from dagmar.authoring import locations
 from dagmar.authoring.options import suggestion
 from dagmar.authoring.pipelines import PipelineFunction
 from dagmar.authoring.tasks import Decorated
-from dagmar.runtime import preload, runner
+from dagmar.runtime import libraries, runner
 
 IMPORTLIB_DIR = os.path.dirname(importlib.__file__) + os.sep
 
-_LIBRARY_DIR = os.path.dirname(preload.PACKAGE_DIR)
+_LIBRARY_DIR = os.path.dirname(libraries.PACKAGE_DIR)
 _SOURCE_DIR = "src"
 
 

@@ -72,7 +72,7 @@ class Pipeline(locations.Located):
         shell: Names | None = None,
         python: str | PathLike[str] | Mapping[str, Any] | None = None,
         import_as: Names | None = None,
-        warm: bool | None = None,
+        warm: bool | Sequence[str] | None = None,
         cache: bool | Mapping[str, Any] = False,
         trace: bool = False,
         pool: str | None = None,

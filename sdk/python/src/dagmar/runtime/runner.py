@@ -20,15 +20,17 @@ from dagmar.runtime import (
     metrics,
     outputs,
     parameters,
-    preload,
     results,
+    slow_imports,
     tracing,
 )
+from dagmar.runtime.libraries import PACKAGE_DIR
 from dagmar.runtime.parameters import ENVIRONMENT, INPUTS
-from dagmar.runtime.preload import PACKAGE_DIR
 
 _LIBRARY_DIR = os.path.dirname(PACKAGE_DIR)
 _SEARCH_PATH_VARIABLE = locations.SEARCH_PATH_VARIABLE.encode()
+#: Set if the step is to time its imports. It holds the modules that `warm` already lists.
+_TIME_IMPORTS = b"DAGMAR_TIME_IMPORTS"
 
 #: The files that call user code. Tracebacks start below their last frame.
 _CALLERS = (
@@ -36,14 +38,10 @@ _CALLERS = (
     calls.__file__,
     cancellation.__file__,
     command_line.__file__,
-    os.path.join(PACKAGE_DIR, "runtime", "forkserver", "precompiled.py"),
 )
 
 #: The stack of user modules that are being imported.
 IMPORTING: list[str] = []
-
-#: Imports the module of a step. The fork server replaces it with a faster equivalent.
-import_module: Callable[[str], ModuleType] = importlib.import_module
 
 #: The functions that an inline run has provided, by their targets.
 _PROVIDED: dict[str, Any] = {}
@@ -94,14 +92,16 @@ def run_step(
     mode: str, target: str, arguments: list[str], load: Callable[[Any], None] | None = None
 ) -> None:
     """Runs a step, and raises `SystemExit` if it fails. `load` gets its function first."""
-    if preload_file := ENVIRONMENT.pop(b"DAGMAR_AHEAD", None):
-        os.unsetenv(b"DAGMAR_AHEAD")
+    timer = None
+    if (warm := ENVIRONMENT.get(_TIME_IMPORTS)) is not None:
+        parameters.unset_variable(_TIME_IMPORTS)
+        timer = slow_imports.ImportTimer(os.fsdecode(warm).split())
     try:
         try:
             cancellation.call(run_mode, mode, target, arguments, load)
         finally:
-            if preload_file and not os.access(preload_file, os.F_OK):
-                preload.write(os.fsdecode(preload_file))
+            if timer:
+                timer.report()
             # This must also run after `sys.exit(0)`. The worker ignores outputs of failed steps.
             metrics.flush()
             if texts := parameters.set_in_environment():
@@ -283,8 +283,8 @@ def import_user_module(name: str) -> ModuleType:
     IMPORTING.append(name)
     try:
         if attempt.is_function and attempt.conversion == attempt.ALL:
-            return import_module(name)
-        return command_line.import_without_arguments(import_module, name)
+            return importlib.import_module(name)
+        return command_line.import_without_arguments(importlib.import_module, name)
     except StopImport as stop:
         return sys.modules.setdefault(name, stop.args[0])
     finally:

@@ -1,4 +1,6 @@
-"""The fork server behind warm steps: it imports packages once, then forks a child for each step.
+"""The fork server behind warm steps: it forks a child for each step.
+
+It holds the runtime, and only those packages that the steps list under `warm`.
 
 A child must behave like a freshly started interpreter, and cost as little as possible. It shares
 the server's memory until it writes to a page, which the kernel then copies in about 4 µs. Python

@@ -17,7 +17,7 @@ from os import _exit
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from dagmar.runtime import parameters, runner
+from dagmar.runtime import libraries, parameters, runner
 
 if TYPE_CHECKING:
     from dagmar.runtime.forkserver.import_guard import ImportGuard
@@ -124,9 +124,15 @@ def set_oom_score(score: bytes) -> None:
     os.close(fd)
 
 
-def main(fds: list[int], state: ProcessState, guard: ImportGuard, last_module: str) -> NoReturn:
+def main(
+    fds: list[int], state: ProcessState, guard: ImportGuard | None, last_module: str
+) -> NoReturn:
     """Runs a step and exits. `last_module` is the last module that the server imported."""
     code = run(fds, state, guard)
+    if code >= 0 and has_imported_package(last_module):
+        # Its native code may have exit handlers, and the import took longer than a shutdown does.
+        gc.unfreeze()
+        sys.exit(code)
     if has_threads():
         sys.modules["threading"]._shutdown()
     try:
@@ -191,6 +197,18 @@ def _set_up(fds: list[int], state: ProcessState) -> tuple[bytes, list[bytes]]:
     return directory, argv
 
 
+def has_imported_package(last_module: str) -> bool:
+    """Whether an installed package was imported after `last_module`."""
+    for name in _modules_after(last_module):
+        if "." not in name and libraries.is_installed(libraries.module_file(sys.modules.get(name))):
+            return True
+    return False
+
+
+def _modules_after(last_module: str) -> list[str]:
+    return list(iter(reversed(sys.modules).__next__, last_module))
+
+
 def clean_up(last_module: str) -> bool:
     """Unloads the modules after `last_module` and flushes all files.
 
@@ -199,7 +217,7 @@ def clean_up(last_module: str) -> bool:
     files = [obj for obj in gc.get_objects() if issubclass(type(obj), _IOBase)]
     _flush(files)
     # This destroys the user's objects, whose finalizers may still write.
-    for name in list(iter(reversed(sys.modules).__next__, last_module)):
+    for name in _modules_after(last_module):
         del sys.modules[name]
     gc.collect()
     # Files are released only now, so that none is closed before another one that writes to it.

@@ -11,7 +11,7 @@ import os
 import sys
 from typing import Any
 
-from dagmar.runtime import preload
+from dagmar.runtime import libraries
 from dagmar.runtime.forkserver import child
 
 #: Devices that children can share.
@@ -35,15 +35,25 @@ def configured_logging() -> str:
     return "an import configures the root logger" if is_configured else ""
 
 
+def editable_modules(names: set[str]) -> str:
+    """The server would not notice an edit to a module outside of the installed packages."""
+    prefixes = libraries.library_prefixes()
+    for name in sorted(names):
+        file = libraries.module_file(sys.modules[name])
+        if os.path.isabs(file) and not file.startswith(prefixes):
+            return f"`{name}` is imported from {file}, which is not in an installed package"
+    return ""
+
+
 def captured_directory() -> str:
     """A package that stored the working directory would use the wrong one in every step."""
     cwd = os.getcwd() + os.sep
     path_types = (str, getattr(sys.modules.get("pathlib"), "PosixPath", str))
     for name, module in list(sys.modules.items()):
-        if preload.is_installed(preload.module_file(module)):
+        if libraries.is_installed(libraries.module_file(module)):
             for key, value in list(vars(module).items()):
                 path = f"{value}{os.sep}" if type(value) in path_types else ""
-                if path.startswith(cwd) and not path.startswith(preload.PACKAGE_DIR):
+                if path.startswith(cwd) and not path.startswith(libraries.PACKAGE_DIR):
                     return f"`{name}.{key}` stores the working directory at import time"
     return ""
 

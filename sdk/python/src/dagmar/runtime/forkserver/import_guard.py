@@ -16,7 +16,7 @@ from importlib.machinery import PathFinder, all_suffixes
 from types import FrameType, ModuleType
 from typing import Any, SupportsIndex
 
-from dagmar.runtime import preload, runner
+from dagmar.runtime import libraries, runner
 
 
 class ImportGuard:
@@ -27,9 +27,9 @@ class ImportGuard:
         self._packages = {
             name
             for name in preloaded - {"dagmar"}
-            if preload.is_installed(preload.module_file(sys.modules.get(name)))
+            if libraries.is_installed(libraries.module_file(sys.modules.get(name)))
         }
-        self._library_prefixes = tuple(path + os.sep for path in preload.library_dirs())
+        self._library_prefixes = tuple(path + os.sep for path in libraries.library_dirs())
         self._original_import: Callable[..., ModuleType] = builtins.__import__
         self._original_environment: dict[bytes, bytes] | None = None
         #: The working directory and the command line of the step; None in the server.
@@ -113,11 +113,11 @@ class WatchedPath(list[str]):
     ) -> None:
         path = sys.path = cls(sys.path)
         loaded = preloaded.difference(sys.builtin_module_names)
-        path._files = {name: preload.module_file(sys.modules.get(name)) for name in loaded}
+        path._files = {name: libraries.module_file(sys.modules.get(name)) for name in loaded}
         path._files.update(dict.fromkeys(missing))
         path._entries = {name + suffix for name in path._files for suffix in ["", *all_suffixes()]}
         archives = [entry for entry in path if entry.endswith(".zip")]
-        path._known_dirs = {*preload.library_dirs(), *archives, path[0]}
+        path._known_dirs = {*libraries.library_dirs(), *archives, path[0]}
         path._on_shadowed = on_shadowed
 
     def insert(self, index: SupportsIndex, directory: str) -> None:
@@ -153,7 +153,7 @@ class WatchedPath(list[str]):
         if file in (candidate, f"{candidate}/__init__.py"):
             return False
         # A module that the child imported itself stays loaded, as in a cold start.
-        if file and file != preload.module_file(sys.modules.get(name)):
+        if file and file != libraries.module_file(sys.modules.get(name)):
             return False
         spec = PathFinder.find_spec(name)
         if spec is None or file is None:

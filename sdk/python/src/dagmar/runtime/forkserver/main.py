@@ -1,4 +1,7 @@
-"""The entry point of the fork server: `main.py PRELOAD_FILE PROJECT`."""
+"""The entry point of the fork server: `main.py PROJECT KEY MODULE...`.
+
+`KEY` only tells servers apart. The modules are those that `warm` lists.
+"""
 
 import os
 import sys

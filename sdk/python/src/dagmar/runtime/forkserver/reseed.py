@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import os
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -12,6 +11,8 @@ from typing import Any
 
 #: A numpy seed from the operating system has 128 bits. Handwritten seeds are shorter.
 _MAX_HANDWRITTEN_SEED = 1 << 96
+#: The same for torch, whose own seeds have 64 bits.
+_MAX_HANDWRITTEN_TORCH_SEED = 1 << 40
 
 #: Weak references to the `random.Random` instances without a fixed seed, by ID.
 _UNSEEDED: dict[int, Callable[[], Any]] = {}
@@ -23,6 +24,8 @@ def track_generators() -> Iterator[None]:
     import random
     import weakref
 
+    # Leaves a spare value in the global generator, which seeding discards. See `fixed_seed`.
+    random.gauss(0, 1)
     original = random.Random.seed
 
     def seed(self: random.Random, a: Any = None, version: int = 2) -> None:
@@ -38,10 +41,33 @@ def track_generators() -> Iterator[None]:
         random.Random.seed = original  # type: ignore[method-assign]
 
 
+def fixed_seed() -> str:
+    """A hazard if a tracked import has seeded a global generator: reseeding would undo that."""
+    *_, spare_value = sys.modules["random"].getstate()
+    if spare_value is None:
+        return "an import seeds `random`"
+
+    numpy_random = sys.modules.get("numpy.random")
+    if numpy_random and numpy_random.mtrand._rand._bit_generator._seed_seq is None:
+        return "an import seeds NumPy"
+
+    torch = sys.modules.get("torch")
+    if torch and torch.initial_seed() < _MAX_HANDWRITTEN_TORCH_SEED:
+        return "an import seeds torch"
+    return ""
+
+
 def reseeders() -> list[Callable[[], object]]:
     """The functions to call before each fork. The global generator of `random` reseeds itself."""
-    numpy_random = sys.modules.get("numpy.random")
-    found = [_global_numpy_reseeder(numpy_random)] if numpy_random else []
+    found: list[Callable[[], object]] = []
+    if torch := sys.modules.get("torch"):
+        # The generators of GPUs are created later, with seeds of their own.
+        found.append(torch.default_generator.seed)
+    if numpy_random := sys.modules.get("numpy.random"):
+        # This drops its seed sequence, so that the search below does not find it again.
+        numpy_random.seed()
+        found.append(numpy_random.seed)
+
     generators = [reference() for reference in _UNSEEDED.values()]
     found += [generator.seed for generator in generators if generator is not None]
     bit_generator = getattr(numpy_random, "BitGenerator", None)
@@ -56,19 +82,3 @@ def reseeders() -> list[Callable[[], object]]:
 
 def _reseed_bit_generator(generator: Any) -> None:
     generator.state = type(generator)().state
-
-
-def _global_numpy_reseeder(numpy_random: Any) -> Callable[[], object]:
-    seed: Callable[[], object] = numpy_random.seed
-    seed()
-    # This fails with another generator, another version of numpy, or without `ctypes`.
-    with contextlib.suppress(Exception):
-        import ctypes
-
-        generator = numpy_random.mtrand._rand._bit_generator
-        key = generator.state["state"]["key"].tobytes()
-        address = generator.ctypes.state_address
-        if ctypes.string_at(address, len(key)) == key:
-            # As random as `seed`, which dirties 80 pages.
-            return lambda: ctypes.memmove(address, os.urandom(len(key)), len(key))
-    return seed

@@ -15,14 +15,16 @@ from __future__ import annotations
 
 # Each native library makes forking slower, and `socket` would load three more.
 import _socket as socket
-import contextlib
 import gc
 import io
 import os
+import resource
 import sys
+import time
 from typing import NoReturn
 
-from dagmar.runtime import preload, runner, usage
+import dagmar
+from dagmar.runtime import libraries, runner, usage
 from dagmar.runtime.forkserver import child, hazards, reseed, warmup
 from dagmar.runtime.forkserver.import_guard import ImportGuard, MissingModules, WatchedPath
 
@@ -37,20 +39,28 @@ _MAX_OOM_SCORE = b"1000"
 #: Space for the file descriptors of one request.
 _ANCILLARY_BYTES = socket.CMSG_SPACE(16)
 
+#: The clock that file timestamps come from. The regular clock runs ahead of it.
+_CLOCK_REALTIME_COARSE = 5
+
+#: A time before this process imported any package.
+_STARTED_NS = time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)
+
 
 def main(baseline: set[str], directory: str) -> NoReturn:
     """Preloads modules and serves requests. `baseline` names the modules of a cold start."""
-    preload_file, project = sys.argv[1:]
+    project, _, *modules = sys.argv[1:]
+    _forget_own_imports(baseline)
     control = socket.socket(fileno=_CONTROL_FD)
     try:
         state = child.ProcessState(child.receive(_CONTROL_FD), directory)
         if not project:
             # The working directory is then the temporary workspace of a single step.
-            os.chdir(os.path.dirname(preload.PACKAGE_DIR))
+            os.chdir(os.path.dirname(libraries.PACKAGE_DIR))
         control.sendall(b"\0")
-        recorded, sources = preload.read(preload_file)
         _reopen_streams()
-        missing, hazard = _import_modules(recorded, preload_file)
+        missing = MissingModules()
+        hazard = _preload(modules, missing) if modules else ""
+        _discard_output()
         hazard = hazard or hazards.shared_resources(_CONTROL_FD)
         if not hazard and not project:
             hazard = hazards.captured_directory()
@@ -58,13 +68,23 @@ def main(baseline: set[str], directory: str) -> NoReturn:
         child.set_oom_score(state.oom_score)
     except OSError as error:
         hazard = f"the fork server cannot start: {error}"
-    control.sendall(f"{hazard}\n".encode()[-500:])
+    control.sendall(hazard.encode(errors="replace")[:500] + b"\n")
     if hazard:
         os._exit(0)
-    preloaded = {name for name in set(sys.modules) - baseline if "." not in name}
-    guard = ImportGuard(preloaded)
-    WatchedPath.install(preloaded, missing, guard.on_shadowed)
-    _serve(control, state, guard, sources, preload_file)
+
+    guard = None
+    if modules:
+        preloaded = {name for name in set(sys.modules) - baseline if "." not in name}
+        guard = ImportGuard(preloaded)
+        WatchedPath.install(preloaded, missing.names, guard.on_shadowed)
+    _serve(control, state, guard)
+
+
+def _forget_own_imports(baseline: set[str]) -> None:
+    """Unlists the modules that only the server needs: the project may have some of their names."""
+    for name in set(sys.modules).difference(baseline, sys.builtin_module_names):
+        if not name.startswith("dagmar."):
+            del sys.modules[name]
 
 
 def _reopen_streams() -> None:
@@ -90,64 +110,77 @@ def _reopen_streams() -> None:
         os.close(fd)
 
 
-def _import_modules(recorded: list[str], preload_file: str) -> tuple[set[str], str]:
-    """Imports the recorded modules.
-
-    Returns the modules that these imports looked for and did not find, and a hazard or "". Printing
-    is a hazard, because every step would have to print the same.
-    """
-    # Conda's Python has no `memfd_create`.
-    capture_path = f"{preload_file}-{os.getpid()}"
-    capture = os.open(capture_path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-    os.unlink(capture_path)
-    for fd in (1, 2):
-        os.dup2(capture, fd)
-    search_path = sys.path[:]
-    # Restricted, so that nothing is imported from the project.
-    sys.path[:] = [*preload.library_dirs(), search_path[0]]
-    missing = MissingModules()
-    sys.meta_path.append(missing)
-    # Tracking imports `random`, which then reseeds itself in every child.
-    with reseed.track_generators() if "random" in recorded else contextlib.nullcontext():
-        # File arguments need `pathlib`, and the first step may have had none.
-        for name in [*recorded, "pathlib"]:
-            _try_import(name)
-    sys.path[:] = search_path
-    sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not missing]
-    attempted = {name.partition(".")[0] for name in recorded}
-    sys.stdout.flush()
-    sys.stderr.flush()
-    with open(capture, "rb") as captured, open(os.devnull, "wb") as devnull:
-        captured.seek(0)
-        line = captured.readline(200).decode(errors="replace").strip()
+def _discard_output() -> None:
+    with open(os.devnull, "wb") as devnull:
         for fd in (1, 2):
             os.dup2(devnull.fileno(), fd)
-    hazard = f"an import prints {line!r}" if line else hazards.configured_logging()
-    return missing.names - attempted, hazard
 
 
-def _try_import(name: str) -> None:
-    # A step that needs the module will report the error.
-    with contextlib.suppress(BaseException):
-        runner.import_user_module(name)
+def _preload(modules: list[str], missing: MissingModules) -> str:
+    """Imports the modules that `warm` lists, and returns a hazard or "".
+
+    `missing` records what these imports looked for and did not find.
+    """
+    search_path = sys.path[:]
+    # Restricted, so that nothing is imported from the project.
+    restricted = [*libraries.library_dirs(), search_path[0]]
+    sys.path[:] = restricted
+    sys.meta_path.append(missing)
+    earlier = set(sys.modules)
+
+    with reseed.track_generators():
+        hazard = _import_silently(modules)
+
+    sys.path[:] = [*search_path, *(path for path in sys.path if path not in restricted)]
+    sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not missing]
+    return (
+        hazard
+        or hazards.editable_modules(set(sys.modules) - earlier)
+        or hazards.configured_logging()
+        or reseed.fixed_seed()
+    )
+
+
+def _import_silently(modules: list[str]) -> str:
+    """Returns a hazard or "". Printing is one, because every step would have to print the same."""
+    import tempfile
+
+    # Conda's Python has no `memfd_create`.
+    with tempfile.TemporaryFile(buffering=0) as captured:
+        # Each step looks up its own directory.
+        tempfile.tempdir = None
+        for fd in (1, 2):
+            os.dup2(captured.fileno(), fd)
+
+        for name in modules:
+            try:
+                runner.import_user_module(name)
+            except BaseException as error:
+                return f"`{name}` cannot be imported from the installed packages: {error!r}"
+        # The module of a step often defines its pipeline, too.
+        for name in ("task", "pipeline"):
+            getattr(dagmar, name)
+
+        sys.stdout.flush()
+        sys.stderr.flush()
+        captured.seek(0)
+        line = captured.read(200).decode(errors="replace").strip().partition("\n")[0]
+    return f"an import prints {line!r}" if line else ""
 
 
 def _serve(
-    control: socket.socket,
-    state: child.ProcessState,
-    guard: ImportGuard,
-    sources: dict[str, bytes],
-    preload_file: str,
+    control: socket.socket, state: child.ProcessState, guard: ImportGuard | None
 ) -> NoReturn:
     """Serves requests. Children never return from here: unwinding would dirty shared pages."""
     watched = _watched_paths()
     mtimes: list[int | None] | None = _mtimes(watched)
-    reseeders = warmup.prepare(state, sources)
+    reseeders = reseed.reseeders()
+    warmup.prepare(state)
     children = 0
     last_module = next(reversed(sys.modules))
     # Children do not need the server, so it should be killed first when memory runs out.
     child.set_oom_score(_MAX_OOM_SCORE)
-    if any(map(preload.is_modified, watched)):
+    if any(map(_is_modified, watched)):
         # The imports may have read the old content.
         mtimes = None
     control.settimeout(_IDLE_SECONDS)
@@ -157,10 +190,10 @@ def _serve(
         except socket.timeout:
             if children:
                 continue
-            _shut_down(preload_file)
+            os._exit(0)
         # The supervisor is gone, or the packages have changed. Running children are not affected.
         if len(request) < 4 or (ancillary and _mtimes(watched) != mtimes):
-            _shut_down(preload_file)
+            os._exit(0)
         if not ancillary:
             _report_exit(control, int.from_bytes(request, sys.byteorder))
             children -= 1
@@ -186,20 +219,26 @@ def _report_exit(control: socket.socket, pid: int) -> None:
     status = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     assert status is not None
     control.sendall(bytes([status.si_code == os.CLD_EXITED, status.si_status & 0xFF]))
+
+    # `wait4` imports this module, which must not stay listed for later children.
+    is_preloaded = "resource" in sys.modules
+    sys.modules.setdefault("resource", resource)
     control.sendall(usage.encode(os.wait4(pid, 0)[2]))
+    if not is_preloaded:
+        del sys.modules["resource"]
 
 
-def _shut_down(preload_file: str) -> NoReturn:
-    """Exits and removes the preload file, so that the next cold step records a current one."""
+def _is_modified(path: str) -> bool:
+    """Whether a file or directory has changed since this process started."""
     try:
-        os.unlink(preload_file)
-    finally:
-        os._exit(0)
+        return os.stat(path).st_ctime_ns >= _STARTED_NS
+    except OSError:
+        return False
 
 
 def _watched_paths() -> list[str]:
     """The paths that change with the installed packages or the interpreter."""
-    return [sys.executable, *preload.library_dirs()]
+    return [sys.executable, *libraries.library_dirs()]
 
 
 def _mtimes(paths: list[str]) -> list[int | None]:

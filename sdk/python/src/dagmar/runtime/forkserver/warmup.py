@@ -6,21 +6,14 @@ import _socket
 import gc
 import os
 import sys
-from collections.abc import Callable
 from importlib.machinery import PathFinder
 
 import dagmar
-from dagmar.runtime import parameters, preload, runner
-from dagmar.runtime.forkserver import child, precompiled, reseed
-
-try:
-    import ctypes
-except ImportError:
-    # Some builds of Python lack it. Forks then cost slightly more.
-    ctypes = None  # type: ignore[assignment]
+from dagmar.runtime import libraries, parameters, runner
+from dagmar.runtime.forkserver import child
 
 #: The interpreter has specialized the bytecode of a function after this many calls.
-_ITERATIONS = 10
+_ITERATIONS = 20
 
 _DIRECTORY = os.path.dirname(__file__)
 _MODULE = "_warmup_step"
@@ -28,27 +21,20 @@ _ARGV = ["", "main.py", "function", f"{_MODULE}:double", "", "text", "twice=valu
 _REQUEST = [str(len(_ARGV)), _DIRECTORY, *_ARGV, "DAGMAR_FENCE=0"]
 
 
-def prepare(state: child.ProcessState, sources: dict[str, bytes]) -> list[Callable[[], object]]:
-    """Prepares this process for forking. Returns the functions to call before each fork."""
-    precompiled.install(
-        {**sources, **preload.read_sources({_MODULE: f"{_DIRECTORY}/{_MODULE}.py"})}
-    )
+def prepare(state: child.ProcessState) -> None:
+    """Prepares this process for forking."""
     _resolve_lazy_exports()
-    # Most steps also import modules the regular way, so both paths are exercised.
-    _run_dummy_steps(state)
-    runner.import_module = precompiled.FastImporter().import_module
     _run_dummy_steps(state)
     _reset_finders()
-    reseeders = reseed.reseeders()
     gc.collect()
-    if ctypes is not None:
+    # The server loads no module for this alone. Large packages, which leave the gaps, bring it.
+    if "ctypes" in sys.modules:
         _fill_heap_gaps()
-    return reseeders
 
 
 def _reset_finders() -> None:
     """Makes children rescan the project. Finders for packages detect changes themselves."""
-    library_dirs = tuple(preload.library_dirs())
+    library_dirs = tuple(libraries.library_dirs())
     for path in [path for path in sys.path_importer_cache if not path.startswith(library_dirs)]:
         del sys.path_importer_cache[path]
     # Leaves a finder with an empty cache, ready for the first import of each child.
@@ -79,6 +65,7 @@ def _run_dummy_steps(state: child.ProcessState) -> None:
         last_module = next(reversed(sys.modules))
         child.run([os.dup(1), os.dup(2), child_end.detach()], state, None)
         supervisor_end.close()
+        child.has_imported_package(last_module)
         child.has_threads()
         child.clean_up(last_module)
         parameters.reset()
@@ -92,6 +79,8 @@ def _run_dummy_steps(state: child.ProcessState) -> None:
 
 def _fill_heap_gaps() -> None:
     """Leaks the free chunks that the imports left, so that children allocate contiguously."""
+    import ctypes
+
     malloc = ctypes.CDLL(None).malloc
     malloc.argtypes, malloc.restype = [ctypes.c_size_t], ctypes.c_void_p
     highest = 0
