@@ -156,7 +156,13 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     if arguments.detach {
         return follow::report_detached(session, &started.run, arguments.output);
     }
-    follow_run(session, started, arguments, &description, is_single)
+    follow_run(
+        session,
+        started,
+        arguments,
+        &description,
+        is_single || source.is_single_task,
+    )
 }
 
 /// The name of the deployed pipeline to run; None if the arguments stand for a file or a command.

@@ -34,6 +34,8 @@ pub struct PipelineSource {
     pub text: Option<String>,
     /// Present if `file` is a Python program. `text` is then its document, once it is loaded.
     pub python: Option<PythonPipeline>,
+    /// Whether `python` names a task, which the loader has wrapped in a pipeline.
+    pub is_single_task: bool,
     pub parameters_file: Option<PathBuf>,
     /// Parameters as `name=value`.
     pub arguments: Vec<String>,

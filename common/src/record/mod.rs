@@ -30,7 +30,7 @@ use std::sync::Arc;
 pub use approval::{ApprovalDecision, ApprovalPrompt, ShowRequest, ShownFile};
 use bincode::{Decode, Encode};
 pub use code_identity::CodeIdentity;
-pub use node::{AttemptRecord, AttemptStatus, NodeCounts, NodeRecord, NodeStatus};
+pub use node::{AttemptRecord, AttemptStatus, NodeCounts, NodeRecord, NodeStatus, StepState};
 pub use pipeline_description::step_settings;
 pub use run_log::{FrameCounts, FrameFolder, FrameRecord, RepeatedFrames, RunLogEntry, unfold};
 pub use state::{RunHold, RunState};

@@ -84,6 +84,41 @@ impl NodeStatus {
     }
 }
 
+/// What a condition reads as `steps.NAME.state`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum StepState {
+    Succeeded,
+    Failed,
+    /// Skipped after the failure of a step before it, however far upstream.
+    UpstreamFailed,
+    /// Skipped for any other reason.
+    Skipped,
+    Cancelled,
+    Running,
+}
+
+impl StepState {
+    pub const ALL: [StepState; 6] = [
+        StepState::Succeeded,
+        StepState::Failed,
+        StepState::UpstreamFailed,
+        StepState::Skipped,
+        StepState::Cancelled,
+        StepState::Running,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            StepState::Succeeded => "succeeded",
+            StepState::Failed => "failed",
+            StepState::UpstreamFailed => "upstream_failed",
+            StepState::Skipped => "skipped",
+            StepState::Cancelled => "cancelled",
+            StepState::Running => "running",
+        }
+    }
+}
+
 /// A node in one frame, as the run log shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NodeRecord {

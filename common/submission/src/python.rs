@@ -76,6 +76,7 @@ impl PythonLoader {
             name,
             ..PythonPipeline::default()
         });
+        source.is_single_task = reply["is_task"] == true;
         if let Json::Object(converted) = reply["parameters"].take() {
             source.converted = converted;
             source.rejects_undeclared = true;
@@ -152,7 +153,10 @@ fn request(source: &PipelineSource, pipeline: &PythonPipeline) -> Json {
         .inherited
         .iter()
         .filter(|(_, value)| run_result::is_pickle(value));
-    json!({ "pickled": pickled.map(|(name, _)| &**name).collect::<Json>(), "file": source.file.to_string_lossy(),
+    json!({
+        "inherited": source.inherited.iter().map(|(name, _)| &**name).collect::<Json>(),
+        "pickled": pickled.map(|(name, _)| &**name).collect::<Json>(),
+        "file": source.file.to_string_lossy(),
         "name": pipeline.name,
         "variables": source.recorded_variables,
         "module": pipeline.module,

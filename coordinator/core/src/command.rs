@@ -190,6 +190,8 @@ pub enum NodeDecision {
     Items(Payload),
     /// The time for which a step with `at` waits.
     WaitUntil(WallTime),
+    /// The condition reads a step in the state `upstream_failed`, which it does not name.
+    Blocked,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

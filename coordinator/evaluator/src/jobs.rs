@@ -17,7 +17,7 @@ use dagmar_common::limits::{
 };
 use dagmar_common::map_items::{ItemCatalog, ItemsError, ItemsRequest};
 use dagmar_common::plugin::Plugin;
-use dagmar_common::record::NodeStatus;
+use dagmar_common::record::StepState;
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 use dagmar_common::{data, json_list};
@@ -266,12 +266,20 @@ pub struct Condition {
     pub when: String,
     /// See [`UsedParameters::select`].
     pub parameters: Vec<(Arc<str>, Value)>,
-    pub states: Vec<(String, NodeStatus)>,
+    pub states: Vec<(String, StepState)>,
     pub has_failure: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ConditionResult {
+    True,
+    False,
+    /// See [`ConditionEvaluator::is_blocked`].
+    Blocked,
+}
+
 impl Job for EvaluateConditions {
-    type Output = Vec<Result<bool, Error>>;
+    type Output = Vec<Result<ConditionResult, Error>>;
 
     const KIND: JobKind = JobKind::EvaluateConditions;
     const SUBJECT: &'static str = "the condition";
@@ -289,7 +297,15 @@ impl Job for EvaluateConditions {
 }
 
 impl Condition {
-    fn evaluate(&self, context: &mut Context, read: ReadText<'_>) -> Result<bool, Error> {
+    fn evaluate(
+        &self,
+        context: &mut Context,
+        read: ReadText<'_>,
+    ) -> Result<ConditionResult, Error> {
+        if context.conditions().is_blocked(&self.when, &self.states) {
+            return Ok(ConditionResult::Blocked);
+        }
+
         let budget = ValueBudget::default();
         let mut parameters = Scope::default();
         for (name, value) in &self.parameters {
@@ -303,10 +319,11 @@ impl Condition {
             states: &self.states,
             has_failure: self.has_failure,
         };
-        context
-            .conditions()
-            .evaluate(&self.when, &bindings)
-            .map_err(|error| invalid(&error.to_string()))
+        match context.conditions().evaluate(&self.when, &bindings) {
+            Ok(true) => Ok(ConditionResult::True),
+            Ok(false) => Ok(ConditionResult::False),
+            Err(error) => Err(invalid(&error.to_string())),
+        }
     }
 }
 
@@ -339,7 +356,7 @@ impl Job for FindFalseConditions {
                 states: Vec::new(),
                 has_failure: false,
             };
-            are_false.push(condition.evaluate(context, &*no_catalog) == Ok(false));
+            are_false.push(condition.evaluate(context, &*no_catalog) == Ok(ConditionResult::False));
         }
         Ok(are_false)
     }

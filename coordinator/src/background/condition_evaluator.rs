@@ -20,7 +20,7 @@ use dagmar_coordinator_core::command::{Command, NodeDecision, Payload, StagedPar
 use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
 use dagmar_evaluator::Evaluator;
 use dagmar_evaluator::jobs::{
-    CompileSection, Condition, EvaluateConditions, FindUsedParameters, ListItems,
+    CompileSection, Condition, ConditionResult, EvaluateConditions, FindUsedParameters, ListItems,
 };
 use dagmar_storage::BlobSource;
 
@@ -416,8 +416,9 @@ fn evaluate_conditions(
     results
         .into_iter()
         .map(|result| match result {
-            Ok(true) => Ok(NodeDecision::True),
-            Ok(false) => Ok(NodeDecision::False),
+            Ok(ConditionResult::True) => Ok(NodeDecision::True),
+            Ok(ConditionResult::False) => Ok(NodeDecision::False),
+            Ok(ConditionResult::Blocked) => Ok(NodeDecision::Blocked),
             Err(error) => failure(error),
         })
         .collect()

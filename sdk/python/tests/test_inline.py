@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import dagmar as dg
+from harness import Project
 
 pytestmark = pytest.mark.usefixtures("project")
 
@@ -155,6 +156,24 @@ def test_an_asynchronous_task_runs_inside_of_an_event_loop() -> None:
         return flow.run(inline=True).result
 
     assert asyncio.run(cell()) == 42
+
+
+def test_steps_share_an_event_loop_until_the_run_ends() -> None:
+    loops = set()
+
+    @dg.task
+    class Client:
+        async def __call__(self, item: int) -> None:
+            loops.add(asyncio.get_running_loop())
+
+    dg.pipeline(lambda: Client().map([1, 2])).run(inline=True)
+    assert [loop.is_closed() for loop in loops] == [True]
+
+
+def test_a_failed_fallback_is_an_upstream_failure(lib: Any, project: Project) -> None:
+    with pytest.raises(RuntimeError):
+        dg.pipeline(lambda: lib.add(dg.catch(lib.fail, lib.fail))).run(inline=True, run_id="r")
+    assert project.run_log()["steps"]["add"]["message"] == "upstream failed: try"
 
 
 def test_an_interrupt_cancels_the_run() -> None:

@@ -37,7 +37,7 @@ FLOW = """
 
 def load(project: Project, file: str, **request: Any) -> Any:
     defaults = {"name": "", "module": "", "search_path": None}
-    request = {"parameters": {}, "pickled": [], "variables": {}, **request}
+    request = {"parameters": {}, "pickled": [], "inherited": [], "variables": {}, **request}
     project.write(".exchange/request.json", json.dumps({**defaults, "file": file, **request}))
     project.python(SDK / "src/dagmar/client/load.py", ".exchange", env={"PYTHONPATH": ""})
     return json.loads(project.read(".exchange/reply.json"))
@@ -84,6 +84,41 @@ def test_a_retry_imports_the_program_as_the_run_did(project: Project, recorded: 
     module, path = recorded
     reply = load(project, "package/flow.py", module=module, search_path=path)
     assert imports(reply) == (f"{module}:double", path or None)
+
+
+TASKS = """
+    import os, dagmar as dg
+    MISSING = object()
+
+    @dg.task(retry=2, env={"UNIT": "kg"})
+    def fit(rate: float, /, depth: int = 3, seed=MISSING, **extra):
+        assert os.environ["DAGMAR_ATTEMPT"] != "1" and seed is MISSING
+        return f"{rate * depth} {os.environ['UNIT']} {extra}"
+
+    @dg.task(env={"UNIT": "m"})
+    class Scale:
+        def __init__(self, factor: int):
+            self.factor = factor
+
+        async def __call__(self, value: int = 2):
+            return f"{self.factor * value} {os.environ['UNIT']}"
+"""
+
+
+def test_a_task_keeps_its_options_and_its_result(project: Project) -> None:
+    project.write("flow.py", TASKS)
+    project.dagmar("run", "flow.py:fit", "-p", "rate=2", "-p", "tag=a", "--run-id", "r")
+    assert dg.Run("r").result == "6.0 kg {'tag': 'a'}"
+
+    project.write("flow.py", TASKS.replace("kg", "g"))
+    project.dagmar("retry", "r", "--step", "fit")
+    assert dg.Run("r").result == "6.0 g {'tag': 'a'}"
+
+    project.dagmar("run", "flow.py:Scale", "-p", "factor=4", "--run-id", "class")
+    assert dg.Run("class").result == "8 m"
+
+    document = json.loads(load(project, "flow.py", name="fit")["document"])
+    assert document["steps"]["fit"]["x-written-at"] == "flow.py:5"
 
 
 def test_a_plain_function_is_one_step_and_is_not_called(project: Project) -> None:

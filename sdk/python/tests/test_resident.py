@@ -573,3 +573,36 @@ def test_traced_items_share_a_process(anywhere: Runs) -> None:
     step = call("f", "pids", args={"x": "$x"}, cache=True)
     pids = anywhere.run(code, {"each": each(step, max_parallel=1)}, xs=[1, 2, 3])["pids"]
     assert len(set(pids)) == 1
+
+
+def test_items_share_an_event_loop(local: Runs) -> None:
+    code = """
+        import asyncio
+
+        async def leave():
+            sys.exit(3)
+
+        class Client:
+            def __init__(self):
+                self.requests = asyncio.Queue()
+                self.server = asyncio.get_event_loop().create_task(self.serve())
+
+            async def serve(self):
+                try:
+                    while True:
+                        (await self.requests.get()).set_result(None)
+                finally:
+                    note("closed")
+
+            async def __call__(self, x):
+                assert asyncio.get_running_loop() is self.server.get_loop()
+                if x == 2 and is_first_attempt():
+                    await asyncio.wait([asyncio.create_task(leave())])
+                self.requests.put_nowait(reply := asyncio.Future())
+                await reply
+                note(x)
+    """
+    step = call("Client", args={"x": "$x"}, retry=2)
+    local.run(code, {"each": each(step, max_parallel=1)}, xs=[1, 2, 3])
+    wait_until("the loop is closed", lambda: "closed" in local.notes())
+    assert local.notes() == ["1", "2", "3", "closed"]

@@ -18,5 +18,6 @@ pub mod pools;
 pub mod python_values;
 pub mod resident_release;
 pub mod unreachable_steps;
+pub mod upstream_failures;
 pub mod values;
 pub mod waits;

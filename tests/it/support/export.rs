@@ -176,6 +176,8 @@ pub const UNHANDLED_FAILURE: &str = "
 steps:
   a: {command: 'echo oh no >&2; exit 3'}
   b: {needs: [a], command: 'echo never'}
+  publish: {command: 'echo never', when: steps.b.state != 'failed'}
+  alert: {command: 'echo alert', when: steps.publish.state == 'upstream_failed'}
   tell: {command: 'grep -q \"oh no\" $DAGMAR_FAILURES', when: failure()}
   both: {type: parallel, needs: [a], branches: {x: {steps: {c: {command: 'echo never'}}}}}
   each:

@@ -7,7 +7,7 @@ use bincode::{Decode, Encode};
 use cel::objects::Key;
 use cel::{Context, DeclarationError, Env, ExecutionError, Value};
 use dagmar_common::python_objects::with_views;
-use dagmar_common::record::NodeStatus;
+use dagmar_common::record::StepState;
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value as JsonValue;
 
@@ -42,7 +42,7 @@ pub enum EvaluationError {
 #[derive(Clone, Debug)]
 pub struct ConditionBindings<'a> {
     pub parameters: &'a Scope,
-    pub states: &'a [(String, NodeStatus)],
+    pub states: &'a [(String, StepState)],
     /// The value of `failure()`.
     pub has_failure: bool,
 }
@@ -89,6 +89,21 @@ impl Default for ConditionEvaluator {
 }
 
 impl ConditionEvaluator {
+    /// Whether a step is skipped without evaluating its expression, because that reads a step in
+    /// the state `upstream_failed` and does not name the state. A finalizer is never blocked.
+    pub fn is_blocked(&mut self, when: &str, states: &[(String, StepState)]) -> bool {
+        let Ok(Parsed { references, .. }) = self.program(when) else {
+            return false;
+        };
+        let is_finalizer = references.calls_always || references.calls_failure;
+        if is_finalizer || references.names_upstream_failed {
+            return false;
+        }
+        states
+            .iter()
+            .any(|(_, state)| *state == StepState::UpstreamFailed)
+    }
+
     /// Evaluates an expression, or explains why that failed.
     pub fn evaluate(
         &mut self,
@@ -146,8 +161,13 @@ fn evaluate(
     }
 
     let mut states: HashMap<Key, Value> = HashMap::new();
-    for (name, status) in bindings.states {
-        let state = Value::from(state_name(*status));
+    for (name, state) in bindings.states {
+        let visible = match *state {
+            // Only a finalizer gets here; see `ConditionEvaluator::is_blocked`.
+            StepState::UpstreamFailed if !references.names_upstream_failed => StepState::Skipped,
+            other => other,
+        };
+        let state = Value::from(visible.name());
         let fields: HashMap<Key, Value> = HashMap::from([(Key::from("state".to_owned()), state)]);
         states.insert(Key::from(name.clone()), Value::Map(fields.into()));
     }
@@ -195,17 +215,6 @@ fn add_functions(
     context.add_function("failure", move || has_failure)?;
     context.add_function("always", || true)?;
     operators::add_functions(context)
-}
-
-/// The value of `steps.NAME.state` for a status.
-fn state_name(status: NodeStatus) -> &'static str {
-    match status {
-        NodeStatus::Succeeded => "succeeded",
-        NodeStatus::Failed => "failed",
-        NodeStatus::Skipped => "skipped",
-        NodeStatus::Cancelled => "cancelled",
-        NodeStatus::Waiting | NodeStatus::Ready | NodeStatus::Leased => "running",
-    }
 }
 
 fn describe_available(parameters: &[Arc<str>]) -> String {
@@ -269,7 +278,7 @@ mod tests {
             ("a b", "1"),
             ("rows", r#"[{"k": 1}, {"k": 2}]"#),
         ]);
-        let states = [("load data".to_owned(), NodeStatus::Failed)];
+        let states = [("load data".to_owned(), StepState::Failed)];
         let bindings = ConditionBindings {
             parameters: &parameters,
             states: &states,
@@ -299,6 +308,20 @@ mod tests {
         );
         check("params.rows.exists(row, row.k == 2)", Ok(true));
         check("has(params.nope) || params.n in [1, 4]", Ok(true));
+    }
+
+    #[test]
+    fn only_a_value_names_upstream_failed() {
+        let states = [("a".to_owned(), StepState::UpstreamFailed)];
+        let mut conditions = ConditionEvaluator::default();
+        for when in [
+            "steps.a.state != 'failed' // 'upstream_failed'",
+            "steps.a.state != 'failed' || params['upstream_failed']",
+            "steps.a.state == steps['upstream_failed'].state",
+        ] {
+            assert!(conditions.is_blocked(when, &states), "{when}");
+        }
+        assert!(!conditions.is_blocked("steps.a.state in ['upstream_failed']", &states));
     }
 
     #[test]

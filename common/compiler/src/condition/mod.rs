@@ -7,13 +7,14 @@ mod syntax;
 
 use std::collections::BTreeSet;
 
-use cel::common::ast::operators::INDEX;
+use cel::common::ast::operators::{EQUALS, IN, INDEX, NOT_EQUALS};
 use cel::common::ast::{
     CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedEntryExpr, IdedExpr, LiteralValue, SelectExpr,
 };
 use cel::parser::{ParseErrors, Parser};
 use dagmar_common::error::sanitize;
 use dagmar_common::limits::CONDITION_BYTES_MAX;
+use dagmar_common::record::StepState;
 pub use depth::CONDITION_STACK_BYTES;
 pub use evaluate::{ConditionBindings, ConditionEvaluator, EvaluationError, UsedParameters};
 use syntax::SyntaxError;
@@ -21,7 +22,6 @@ use syntax::SyntaxError;
 /// The root variables of an expression.
 const PARAMETERS: &str = "params";
 const STEPS: &str = "steps";
-const STATES: [&str; 5] = ["succeeded", "failed", "skipped", "cancelled", "running"];
 /// Names of types, which can be compared with `type(x)`.
 const TYPES: [&str; 10] = [
     "bool",
@@ -46,6 +46,8 @@ pub(crate) struct References {
     pub uses_all_parameters: bool,
     pub calls_failure: bool,
     pub calls_always: bool,
+    /// Whether the string `upstream_failed` occurs as a value.
+    pub names_upstream_failed: bool,
 }
 
 /// A validated expression.
@@ -72,7 +74,7 @@ pub enum ConditionError {
     BareSteps,
     #[error("steps have only the field `state`; use `steps.{step}.state`")]
     UnknownStepField { step: String },
-    #[error("unknown step state `{state}`; expected one of: {}", STATES.join(", "))]
+    #[error("unknown step state `{state}`; expected one of: {}", StepState::ALL.map(StepState::name).join(", "))]
     UnknownState { state: String },
     #[error("replace `{python}` with `{cel}`")]
     PythonLiteral {
@@ -165,6 +167,11 @@ struct ReferenceCollector<'a> {
 impl<'a> ReferenceCollector<'a> {
     fn walk(&mut self, expression: &'a IdedExpr) -> Result<(), ConditionError> {
         match &expression.expr {
+            Expr::Literal(LiteralValue::String(text)) => {
+                self.references.names_upstream_failed |=
+                    text.inner() == StepState::UpstreamFailed.name();
+                Ok(())
+            }
             Expr::Unspecified | Expr::Literal(_) => Ok(()),
             Expr::Ident(name) => self.visit_identifier(name),
             Expr::Select(select) => match member(expression) {
@@ -205,8 +212,8 @@ impl<'a> ReferenceCollector<'a> {
                 }
             }
         }
-        if matches!(function, "_==_" | "_!=_") {
-            check_state(&call.args)?;
+        if matches!(function, EQUALS | NOT_EQUALS | IN) && call.args.iter().any(is_state) {
+            check_state_names(&call.args)?;
         }
 
         if let Some(target) = &call.target {
@@ -309,24 +316,26 @@ fn member(expression: &IdedExpr) -> Option<(&str, &str)> {
     }
 }
 
-/// Rejects a comparison with a state that no step can have.
-fn check_state(sides: &[IdedExpr]) -> Result<(), ConditionError> {
-    let is_state = |side: &IdedExpr| match &side.expr {
-        Expr::Select(select) => {
-            select.field == "state" && matches!(member(&select.operand), Some((STEPS, _)))
-        }
-        _ => false,
+/// Whether an expression is `steps.NAME.state`.
+fn is_state(expression: &IdedExpr) -> bool {
+    let Expr::Select(select) = &expression.expr else {
+        return false;
     };
+    select.field == "state" && matches!(member(&select.operand), Some((STEPS, _)))
+}
 
-    let text = |side: &IdedExpr| match &side.expr {
-        Expr::Literal(LiteralValue::String(text)) => Some(text.inner().to_owned()),
-        _ => None,
-    };
-    if sides.iter().any(is_state)
-        && let Some(state) = sides.iter().find_map(text)
-        && !STATES.contains(&state.as_str())
-    {
-        return Err(ConditionError::UnknownState { state });
+/// Rejects a comparison with a state that no step can have.
+fn check_state_names(operands: &[IdedExpr]) -> Result<(), ConditionError> {
+    let names = StepState::ALL.map(StepState::name);
+    for operand in operands {
+        match &operand.expr {
+            Expr::List(list) => check_state_names(&list.elements)?,
+            Expr::Literal(LiteralValue::String(text)) if !names.contains(&text.inner()) => {
+                let state = text.inner().to_owned();
+                return Err(ConditionError::UnknownState { state });
+            }
+            _ => {}
+        }
     }
     Ok(())
 }
@@ -396,6 +405,11 @@ mod tests {
         check(
             "size(steps)",
             "`steps` can only be used as `steps.NAME.state`",
+        );
+        check(
+            "steps.load.state in ['failed', 'upstream-failed']",
+            "unknown step state `upstream-failed`; expected one of: succeeded, failed, \
+             upstream_failed, skipped, cancelled, running",
         );
         check("params.flag == True", "replace `True` with `true`");
         check("always", "replace `always` with `always()`");

@@ -8,7 +8,7 @@ use dagmar_common::graph::{
 use dagmar_common::ids::{NodeNo, RunNo};
 use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::plugin::Plugin;
-use dagmar_common::record::NodeStatus;
+use dagmar_common::record::{NodeStatus, StepState};
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 
@@ -35,7 +35,7 @@ pub enum DecisionKind {
         when: String,
         parameters: Scope,
         /// The states that the expression names.
-        states: Vec<(String, NodeStatus)>,
+        states: Vec<(String, StepState)>,
         /// The value of `failure()`.
         has_failed: bool,
     },
@@ -130,8 +130,8 @@ fn condition_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
     let frame = run.frames.get(run.nodes.get(node).frame);
     let section = run.graph.graph.section(condition.section);
     let state = |no: &NodeNo| {
-        let status = run.nodes.get(frame.row(*no)).status;
-        (section.name(*no).to_owned(), status)
+        let state = run.nodes.get(frame.row(*no)).step_state();
+        (section.name(*no).to_owned(), state)
     };
 
     let when = condition.when.clone()?;

@@ -41,6 +41,10 @@ impl RunRow {
         match summary.end_reason {
             EndReason::Normal => String::new(),
             EndReason::UpstreamFailed => format!("upstream failed: {}", name(summary.cause)),
+            EndReason::Blocked | EndReason::BlockedBeforeFail => format!(
+                "upstream failed: {} (`when` does not name `upstream_failed`)",
+                name(summary.cause)
+            ),
             EndReason::UpstreamSkipped => {
                 let is_cancelled = self.node_summary(location, NodeNo(summary.cause)).status
                     == NodeStatus::Cancelled;

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::Condition;
+use dagmar_common::graph::{Condition, EdgeKind, NodeKind};
 use dagmar_common::record::NodeStatus;
 
 use crate::command::NodeDecision;
@@ -94,14 +94,8 @@ impl RunTurn<'_> {
             NodeDecision::True | NodeDecision::Section(_) | NodeDecision::Items(_) => {
                 self.start_node(row)
             }
-            NodeDecision::False => {
-                let reason = if self.is_bypassed_when_false(row) {
-                    EndReason::Bypassed
-                } else {
-                    EndReason::ConditionFalse
-                };
-                self.end_node(row, NodeStatus::Skipped, reason, NONE);
-            }
+            NodeDecision::False => self.skip_for_false_condition(row),
+            NodeDecision::Blocked => self.skip_blocked(row),
             NodeDecision::Error(error) => {
                 self.record_reason(row, error);
                 let reason = match self.run.composite_at(row) {
@@ -110,6 +104,49 @@ impl RunTurn<'_> {
                     _ => EndReason::ConditionError,
                 };
                 self.end_node(row, NodeStatus::Failed, reason, NONE);
+            }
+        }
+    }
+
+    fn skip_for_false_condition(&mut self, row: u32) {
+        let node = self.run.nodes.get(row);
+        let follows_failure = node.flags.has(NodeFlags::UPSTREAM_FAILED);
+        let cause = node.back_link;
+        if self.is_bypassed_when_false(row) {
+            self.end_node(row, NodeStatus::Skipped, EndReason::Bypassed, NONE);
+        } else if follows_failure && self.run.finalizer(row).is_none() {
+            // Otherwise a condition would hide the failure from the conditions downstream.
+            self.end_node(row, NodeStatus::Skipped, EndReason::UpstreamFailed, cause);
+        } else {
+            self.end_node(row, NodeStatus::Skipped, EndReason::ConditionFalse, NONE);
+        }
+    }
+
+    fn skip_blocked(&mut self, row: u32) {
+        let node = self.run.nodes.get(row);
+        if !node.flags.has(NodeFlags::UPSTREAM_FAILED) {
+            // A graph from another compiler can lack the edge from a step that its condition reads.
+            return self.skip_for_false_condition(row);
+        }
+
+        // Ending a chain on its way to `fail` would make the run succeed.
+        let reason = if self.is_bypassed_when_false(row) && self.chain_ends_in_fail(row) {
+            EndReason::BlockedBeforeFail
+        } else {
+            EndReason::Blocked
+        };
+        let cause = node.back_link;
+        self.end_node(row, NodeStatus::Skipped, reason, cause);
+    }
+
+    fn chain_ends_in_fail(&self, row: u32) -> bool {
+        let (section, mut node) = self.run.locate(row);
+        let section = self.run.graph.graph.section(section);
+        loop {
+            let mut edges = section.edges(node).iter();
+            match edges.find(|(kind, _)| *kind == EdgeKind::Next) {
+                Some((_, next)) => node = next,
+                None => return section.kind(node) == NodeKind::Fail,
             }
         }
     }

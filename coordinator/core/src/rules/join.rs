@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dagmar_common::graph::{EdgeKind, NodeKind};
 use dagmar_common::ids::NodeNo;
-use dagmar_common::record::NodeStatus;
+use dagmar_common::record::{NodeStatus, StepState};
 use dagmar_common::scope::ValueView;
 use dagmar_common::time::Span;
 
@@ -16,7 +16,9 @@ use crate::state::run::AgendaItem;
 /// An ended node, as its successors see it.
 struct EndedNode {
     no: NodeNo,
-    status: NodeStatus,
+    state: StepState,
+    /// In the state `UpstreamFailed`: the node that has failed.
+    cause: NodeNo,
     view: ValueView,
     /// Whether the node was bypassed, so that its chain continues.
     is_bypassed: bool,
@@ -98,7 +100,8 @@ impl RunTurn<'_> {
         let node = self.run.nodes.get(row);
         EndedNode {
             no: self.run.frames.get(node.frame).node(row),
-            status: node.status,
+            state: node.step_state(),
+            cause: NodeNo(node.back_link),
             view: node.view.clone(),
             is_bypassed: node.end_reason.is_bypassed(),
             handler_edge: self.handler_edge(row),
@@ -126,15 +129,14 @@ impl RunTurn<'_> {
     }
 
     /// Evaluates the join of a node once all of its edges have ended.
-    fn evaluate_join(&mut self, row: u32) -> JoinResult {
+    fn evaluate_join(&self, row: u32) -> JoinResult {
         let overrides_join = self.run.condition(row).is_some_and(|condition| {
             !condition.referenced_steps.is_empty() || condition.finalizer.is_some()
         });
-        let join = self.run.nodes.get_mut(row).take_join_result();
         if overrides_join {
             JoinResult::Run
         } else {
-            join
+            self.run.nodes.get(row).join_result()
         }
     }
 
@@ -236,7 +238,7 @@ impl RunTurn<'_> {
 impl EndedNode {
     fn deliver(&self, successor: &mut NodeRow, kind: EdgeKind) {
         successor.ended_edges += 1;
-        successor.record_edge(kind, self.status, self.no);
+        successor.record_edge(kind, self);
         if self.is_bypassed && kind == EdgeKind::Next {
             successor.flags.set(NodeFlags::EDGE_TAKEN);
         }
@@ -248,38 +250,39 @@ impl EndedNode {
 
 impl NodeRow {
     /// Records how the source of one incoming edge ended.
-    fn record_edge(&mut self, kind: EdgeKind, source: NodeStatus, no: NodeNo) {
-        match (kind, source) {
-            (EdgeKind::Next | EdgeKind::Needs, NodeStatus::Succeeded)
-            | (EdgeKind::OnFailure, NodeStatus::Failed) => self.flags.set(NodeFlags::EDGE_TAKEN),
-            (EdgeKind::Next | EdgeKind::OnFailure | EdgeKind::State, _) => {}
-            (EdgeKind::Needs, NodeStatus::Failed) => {
-                // Report the source that was declared first, regardless of which ended first.
-                let is_first = !self.flags.has(NodeFlags::NEEDS_FAILED);
-                self.back_link = if is_first {
-                    no.0
-                } else {
-                    self.back_link.min(no.0)
-                };
-                self.flags.set(NodeFlags::NEEDS_FAILED);
-            }
-            (EdgeKind::Needs, _) => {
-                if !self.flags.has(NodeFlags::NEEDS_FAILED) {
-                    self.back_link = self.back_link.min(no.0);
-                }
-                self.flags.set(NodeFlags::NEEDS_SKIPPED);
+    fn record_edge(&mut self, kind: EdgeKind, source: &EndedNode) {
+        match (kind, source.state) {
+            (EdgeKind::Next | EdgeKind::Needs, StepState::Succeeded)
+            | (EdgeKind::OnFailure, StepState::Failed) => self.flags.set(NodeFlags::EDGE_TAKEN),
+            (_, StepState::Failed) => self.record_upstream_failure(source.no),
+            (_, StepState::UpstreamFailed) => self.record_upstream_failure(source.cause),
+            _ => {}
+        }
+
+        if kind == EdgeKind::Needs && source.state != StepState::Succeeded {
+            self.flags.set(NodeFlags::NEEDS_UNMET);
+            if !self.flags.has(NodeFlags::UPSTREAM_FAILED) {
+                self.back_link = self.back_link.min(source.no.0);
             }
         }
     }
 
-    fn take_join_result(&mut self) -> JoinResult {
-        let cause = std::mem::replace(&mut self.back_link, NONE);
-        if self.flags.has(NodeFlags::NEEDS_FAILED) {
-            JoinResult::Skip(EndReason::UpstreamFailed, cause)
-        } else if self.flags.has(NodeFlags::NEEDS_SKIPPED) {
-            JoinResult::Skip(EndReason::UpstreamSkipped, cause)
-        } else if self.flags.has(NodeFlags::EDGE_TAKEN) {
+    /// Keeps the failed node that was declared first, regardless of which ended first.
+    fn record_upstream_failure(&mut self, failed: NodeNo) {
+        if !self.flags.has(NodeFlags::UPSTREAM_FAILED) || failed.0 < self.back_link {
+            self.back_link = failed.0;
+        }
+        self.flags.set(NodeFlags::UPSTREAM_FAILED);
+    }
+
+    fn join_result(&self) -> JoinResult {
+        let has_unmet_needs = self.flags.has(NodeFlags::NEEDS_UNMET);
+        if self.flags.has(NodeFlags::EDGE_TAKEN) && !has_unmet_needs {
             JoinResult::Run
+        } else if self.flags.has(NodeFlags::UPSTREAM_FAILED) {
+            JoinResult::Skip(EndReason::UpstreamFailed, self.back_link)
+        } else if has_unmet_needs {
+            JoinResult::Skip(EndReason::UpstreamSkipped, self.back_link)
         } else {
             JoinResult::Skip(EndReason::NotReached, NONE)
         }

@@ -1,6 +1,6 @@
 //! The row of a node in an open frame: its status in 48 bytes, and the values it sees.
 
-use dagmar_common::record::NodeStatus;
+use dagmar_common::record::{NodeStatus, StepState};
 use dagmar_common::scope::ValueView;
 
 use super::cow_table::Freeze;
@@ -26,7 +26,8 @@ pub(crate) struct NodeRow {
     /// Ready: the next node in its queue. Backoff: its timer. Composite: its group, also after the
     /// end.
     pub link: u32,
-    /// Ready: the previous node in its queue. Ended: the node that caused the end.
+    /// Waiting: the node to name if it is skipped. Ready: the previous node in its queue. Ended:
+    /// the node that caused the end.
     pub back_link: u32,
     /// The latest trial.
     pub last_trial: u32,
@@ -45,8 +46,10 @@ pub(crate) struct NodeFlags(pub u8);
 
 impl NodeFlags {
     pub const EDGE_TAKEN: NodeFlags = NodeFlags(1);
-    pub const NEEDS_FAILED: NodeFlags = NodeFlags(2);
-    pub const NEEDS_SKIPPED: NodeFlags = NodeFlags(4);
+    /// A predecessor has failed or was skipped after a failure. The node may run nevertheless.
+    pub const UPSTREAM_FAILED: NodeFlags = NodeFlags(2);
+    /// A step in its `needs` has not succeeded.
+    pub const NEEDS_UNMET: NodeFlags = NodeFlags(4);
     /// Waits for a timer, not for edges.
     pub const BACKOFF: NodeFlags = NodeFlags(8);
     /// The worker was asked to stop the trial.
@@ -117,12 +120,26 @@ pub(crate) enum EndReason {
     FailuresAllowed,
     /// The values in the `with` of a section are too large together.
     ArgumentsTooLarge,
+    /// The condition reads a step in the state `upstream_failed`, which it does not name.
+    Blocked,
+    /// Like `Blocked`, but `next` is taken, because the chain leads to `fail`.
+    BlockedBeforeFail,
 }
 
 impl EndReason {
     /// Whether the chain continues after this skipped node.
     pub fn is_bypassed(self) -> bool {
-        matches!(self, EndReason::Disabled | EndReason::Bypassed)
+        matches!(
+            self,
+            EndReason::Disabled | EndReason::Bypassed | EndReason::BlockedBeforeFail
+        )
+    }
+
+    fn is_upstream_failure(self) -> bool {
+        matches!(
+            self,
+            EndReason::UpstreamFailed | EndReason::Blocked | EndReason::BlockedBeforeFail
+        )
     }
 }
 
@@ -143,6 +160,19 @@ impl NodeRow {
             fence: 0,
             at: 0,
             view: ValueView::default(),
+        }
+    }
+
+    pub fn step_state(&self) -> StepState {
+        match self.status {
+            NodeStatus::Succeeded => StepState::Succeeded,
+            NodeStatus::Failed => StepState::Failed,
+            NodeStatus::Skipped if self.end_reason.is_upstream_failure() => {
+                StepState::UpstreamFailed
+            }
+            NodeStatus::Skipped => StepState::Skipped,
+            NodeStatus::Cancelled => StepState::Cancelled,
+            NodeStatus::Waiting | NodeStatus::Ready | NodeStatus::Leased => StepState::Running,
         }
     }
 }

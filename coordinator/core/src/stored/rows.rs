@@ -97,6 +97,8 @@ numbered!(EndReason {
     FailuresAllowed = 22,
     BindError = 23,
     ArgumentsTooLarge = 26,
+    Blocked = 27,
+    BlockedBeforeFail = 28,
 });
 
 encoded!(MemberName, MemberTable, MemberRefusal);

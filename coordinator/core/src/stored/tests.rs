@@ -317,6 +317,7 @@ fn run_commands() -> Vec<Command> {
             decided_at: WALL,
         }),
         NodeDecision::False,
+        NodeDecision::Blocked,
         NodeDecision::WaitUntil(WALL),
         NodeDecision::Error("no parameter".into()),
         NodeDecision::Section(Payload::Inline(vec![6, 7])),

@@ -33,10 +33,65 @@ fn a_condition_on_a_step_state_overrides_the_join() {
         task("b").needs(&["a"]),
         task("c").needs(&["a"]),
         task("d").needs(&["b", "c"]),
-        task("z").when("d is Skipped"),
+        task("z").when("d is UpstreamFailed"),
     ];
     check(&steps, &["b"], "a✓ b✗ c✓ d– z✓, run ✗");
     check(&steps, &[], "a✓ b✓ c✓ d✓ z–, run ✓");
+}
+
+#[test]
+fn an_upstream_failure_passes_along_every_kind_of_edge() {
+    let steps = [
+        task("a").next("b"),
+        task("b").on_failure("c"),
+        task("c"),
+        task("d").needs(&["c"]).when("off"),
+        task("e").when("d is Skipped"),
+        task("z").when("e is UpstreamFailed"),
+    ];
+    let harness = check(&steps, &["a"], "a✗ b– c– d– e– z✓, run ✗");
+    assert_eq!(
+        &*records(&harness, RunNo(1))[3].reason,
+        "upstream failed: a"
+    );
+    check(&steps, &[], "a✓ b✓ c– d– e✓ z–, run ✓");
+}
+
+#[test]
+fn a_false_condition_does_not_hide_an_upstream_failure() {
+    let steps = [
+        task("a"),
+        task("b").when("a is Succeeded"),
+        task("c").when("b is Skipped"),
+    ];
+    check(&steps, &["a"], "a✗ b– c–, run ✗");
+}
+
+#[test]
+fn an_upstream_failure_ends_where_a_handler_rejoins_the_chain() {
+    let steps = [
+        task("a").next("b").on_failure("h"),
+        task("h").next("b"),
+        task("b").when("no"),
+        task("c").when("b is Skipped"),
+    ];
+    check(&steps, &["a"], "a✗ h✓ b– c✓, run ✓");
+}
+
+#[test]
+fn a_blocked_step_ends_its_chain_unless_that_leads_to_fail() {
+    for (end, expected) in [
+        ("success", "a✗ b– h– i–, run ✓"),
+        ("fail", "a✗ b– h– i✓, run ✗"),
+    ] {
+        let steps = [
+            task("a").next("b").on_failure("h"),
+            task("b"),
+            task("h").when("b is Skipped").next("i"),
+            task("i").next(end),
+        ];
+        check(&steps, &["a"], expected);
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ use dagmar_common::lease::{
 };
 use dagmar_common::map_items::{FileVisitor, ItemCatalog, ItemsError};
 use dagmar_common::namespace::Namespace;
-use dagmar_common::record::{NodeStatus, RunStatus};
+use dagmar_common::record::{NodeStatus, RunStatus, StepState};
 use dagmar_common::scope::Scope;
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::value::Value;
@@ -610,9 +610,16 @@ impl ItemCatalog for TestCatalog<'_> {
 fn evaluate_condition(
     when: &str,
     parameters: &Scope,
-    states: &[(String, NodeStatus)],
+    states: &[(String, StepState)],
     has_failed: bool,
 ) -> NodeDecision {
+    let reads_upstream_failure = states
+        .iter()
+        .any(|(_, state)| *state == StepState::UpstreamFailed);
+    if reads_upstream_failure && !when.ends_with("UpstreamFailed") {
+        return NodeDecision::Blocked;
+    }
+
     let holds = match when.split_once(" is ") {
         Some((step, state)) => {
             let found = states.iter().find(|(name, _)| name == step);

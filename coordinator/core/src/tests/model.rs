@@ -26,6 +26,8 @@ pub struct Model<'a> {
     pub results: BTreeMap<String, (NodeStatus, Values)>,
     /// The values that every task sees when it starts.
     pub inputs: BTreeMap<String, BTreeMap<String, String>>,
+    /// The steps in the state `upstream_failed`, each with the name of the step that has failed.
+    pub upstream_failures: BTreeMap<String, String>,
 }
 
 impl Model<'_> {
@@ -52,6 +54,7 @@ impl Model<'_> {
         // Whether the section fails and what it has written, when its finalizers start.
         let mut at_end: Option<(bool, RankedValues)> = None;
         let mut bypassed: BTreeSet<NodeNo> = BTreeSet::new();
+        let mut upstream_failures: BTreeMap<NodeNo, NodeNo> = BTreeMap::new();
         while statuses.len() < section.len() as usize {
             for node in section.nodes() {
                 if statuses.contains_key(&node) {
@@ -94,16 +97,40 @@ impl Model<'_> {
                     view.iter()
                         .map(|(name, (_, value, _))| (name.clone(), value.clone())),
                 );
-                let condition_value =
-                    evaluate_condition(condition, at_end.as_ref().map(|end| end.0), &inputs);
-                let (end, outputs) = match (is_reached, condition_value) {
-                    (true, Some(true)) => self.run_node(number, node, visible, &view, indices),
-                    (true, None) => (Failed, Values::new()),
+                let verdict = match condition {
+                    Some(condition) if !condition.referenced_steps.is_empty() => verdict_by_state(
+                        section,
+                        condition,
+                        is_reached,
+                        &statuses,
+                        &upstream_failures,
+                    ),
+                    _ if !is_reached => Verdict::Skip,
+                    _ => match evaluate_condition(
+                        condition,
+                        at_end.as_ref().map(|end| end.0),
+                        &inputs,
+                    ) {
+                        Some(true) => Verdict::Run,
+                        Some(false) if is_finalizer(node) => Verdict::Skip,
+                        Some(false) => Verdict::Bypass,
+                        None => Verdict::Error,
+                    },
+                };
+                let (end, outputs) = match verdict {
+                    Verdict::Run => self.run_node(number, node, visible, &view, indices),
+                    Verdict::Error => (Failed, Values::new()),
                     _ => (Skipped, Values::new()),
                 };
 
-                if is_reached && condition_value == Some(false) && !is_finalizer(node) {
+                if matches!(verdict, Verdict::Bypass | Verdict::BypassToFail) {
                     bypassed.insert(node);
+                }
+                if matches!(verdict, Verdict::Skip | Verdict::BypassToFail)
+                    && let Some(failed) =
+                        first_upstream_failure(&incoming, &statuses, &upstream_failures)
+                {
+                    upstream_failures.insert(node, failed);
                 }
                 let is_fail = section.kind(node) == NodeKind::Fail && end == Succeeded;
                 is_failed |= is_fail || (end == Failed && !section.has_on_failure(node));
@@ -118,6 +145,11 @@ impl Model<'_> {
                 views.insert(node, view);
                 statuses.insert(node, end);
                 if !section.kind(node).is_terminal() {
+                    if let Some(failed) = upstream_failures.get(&node) {
+                        let name = section.name(*failed).to_owned();
+                        self.upstream_failures
+                            .insert(graph.path(number, node, indices), name);
+                    }
                     self.results
                         .insert(graph.path(number, node, indices), (end, outputs));
                 }
@@ -430,6 +462,73 @@ fn fails_section(
     };
     let is_unhandled = statuses[&no] == Failed && !section.has_on_failure(no);
     is_unhandled || section.edges(no).iter().any(to_fail)
+}
+
+/// Whether the node starts, and what follows if it does not.
+enum Verdict {
+    Run,
+    Error,
+    /// Skipped, and its chain ends.
+    Skip,
+    /// Skipped, and its chain goes on.
+    Bypass,
+    /// Skipped after an upstream failure, and its chain goes on.
+    BypassToFail,
+}
+
+/// For a condition `STEP is STATE`, which overrides the join.
+fn verdict_by_state(
+    section: &Section,
+    condition: &Condition,
+    is_reached: bool,
+    statuses: &BTreeMap<NodeNo, NodeStatus>,
+    upstream_failures: &BTreeMap<NodeNo, NodeNo>,
+) -> Verdict {
+    let step = condition.referenced_steps[0];
+    let is_upstream_failed = upstream_failures.contains_key(&step);
+    let ending = if is_upstream_failed {
+        " is UpstreamFailed".to_owned()
+    } else {
+        format!(" is {:?}", statuses[&step])
+    };
+
+    if condition
+        .when
+        .as_ref()
+        .is_some_and(|when| when.ends_with(&ending))
+    {
+        Verdict::Run
+    } else if !is_reached || section.is_head(condition.node) {
+        Verdict::Skip
+    } else if !is_upstream_failed {
+        Verdict::Bypass
+    } else if leads_to_fail(section, condition.node) {
+        Verdict::BypassToFail
+    } else {
+        Verdict::Skip
+    }
+}
+
+fn leads_to_fail(section: &Section, node: NodeNo) -> bool {
+    let mut edges = section.edges(node).iter();
+    section.kind(node) == NodeKind::Fail
+        || edges.any(|(kind, to)| kind == EdgeKind::Next && leads_to_fail(section, to))
+}
+
+/// The first declared of the failed steps before a node, except for those that it handles.
+fn first_upstream_failure(
+    incoming: &[(NodeNo, EdgeKind)],
+    statuses: &BTreeMap<NodeNo, NodeStatus>,
+    upstream_failures: &BTreeMap<NodeNo, NodeNo>,
+) -> Option<NodeNo> {
+    let mut failed = BTreeSet::new();
+    for (from, kind) in incoming {
+        if statuses[from] == Failed && *kind != EdgeKind::OnFailure {
+            failed.insert(*from);
+        }
+        failed.extend(upstream_failures.get(from).copied());
+    }
+    failed.pop_first()
 }
 
 /// The join rule: whether the node runs.

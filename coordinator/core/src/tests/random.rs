@@ -93,6 +93,15 @@ pub fn random_steps(rng: &mut Rng, depth: u32) -> Vec<Step> {
         }
     }
 
+    for position in 1..steps.len() {
+        if rng.chance(15) {
+            let earlier = &steps[rng.below(position as u64) as usize].name;
+            let state = ["Succeeded", "Failed", "UpstreamFailed", "Skipped"][rng.below(4) as usize];
+            let when = format!("{earlier} is {state}");
+            steps[position].when = Some(when);
+        }
+    }
+
     for when in ["always()", "failure()"] {
         if rng.chance(15) {
             let step = random_step(rng, when, depth).when(when);
@@ -277,6 +286,7 @@ pub fn with_model_result(
         task_outcome: &outcome_of,
         results: BTreeMap::new(),
         inputs: BTreeMap::new(),
+        upstream_failures: BTreeMap::new(),
     };
     let visible = PARAMETERS
         .iter()
@@ -406,6 +416,17 @@ pub fn check_against_model(
     assert_eq!(harness.ended[&run], status, "seed {seed}");
     let mut actual = BTreeMap::new();
     for record in records(harness, run) {
+        let cause = record.reason.strip_prefix("upstream failed: ");
+        assert_eq!(
+            cause.and_then(|text| text.split(' ').next()),
+            model
+                .upstream_failures
+                .get(&*record.path)
+                .map(String::as_str),
+            "seed {seed}: the failure upstream of {}",
+            record.path
+        );
+
         let outputs = record
             .outputs
             .iter()

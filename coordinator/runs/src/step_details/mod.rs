@@ -168,7 +168,9 @@ fn unreached_row(
             return Ok(None);
         }
 
-        let (status, reason) = if has_ended {
+        let (status, reason) = if row.status == NodeStatus::Skipped {
+            (NodeStatus::Skipped, &*row.reason)
+        } else if has_ended {
             (NodeStatus::Skipped, "not reached")
         } else {
             (NodeStatus::Waiting, "")

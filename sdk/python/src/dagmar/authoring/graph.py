@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from dagmar.authoring import hints, locations, none_tests
+from dagmar.authoring import hints, locations, reference_checks
 from dagmar.authoring.context import BUILDER
 from dagmar.authoring.options import merge, plain
 from dagmar.authoring.references import (
@@ -189,7 +189,7 @@ class Builder:
 
     def trace(self, body: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Calls a function that adds steps. `tracebacks` looks for this frame."""
-        none_tests.check(body, args, kwargs)
+        reference_checks.check(body, args, kwargs)
         return body(*args, **kwargs)
 
     def document(self) -> dict[str, Any]:

@@ -79,6 +79,14 @@ def tuple_of(items: abc.Iterable[Any]) -> Any:
     return types.GenericAlias(tuple, tuple(items))
 
 
+def union_of(options: abc.Iterable[Any]) -> Any:
+    try:
+        return Union[tuple(options)]
+    except TypeError:
+        # An annotation can be any object.
+        return Any
+
+
 def describe(hint: Any) -> str:
     hint = _unwrap(hint)
     origin, arguments = get_origin(hint), get_args(hint)
@@ -205,6 +213,13 @@ def _has_fixed_attributes(cls: type) -> bool:
 def is_assignable(given: Any, expected: Any) -> bool:
     """False if no value of the type `given` has the type `expected`."""
     return any(_is_assignable(a, b) for a in alternatives(given) for b in alternatives(expected))
+
+
+def are_disjoint(first: Any, second: Any) -> bool:
+    """True if no value has both types. Classes other than scalars may have a common subclass."""
+    if is_assignable(first, second) or is_assignable(second, first):
+        return False
+    return any(all(it in _SCALARS for it in alternatives(hint)) for hint in (first, second))
 
 
 def _is_assignable(given: Any, expected: Any) -> bool:

@@ -85,13 +85,14 @@ def references(builder: Builder, pipeline: PipelineFunction[..., Any]) -> dict[s
         if hint is Any:
             hint = of_partition.get(name, Any)
         variable = Variable(name, builder.root, is_list=hints.class_of(hint) is list)
-        variable.has_none_default = parameter.default is None
+        if parameter.default is not parameter.empty:
+            variable.default_type = type(parameter.default)
         cls = _parsed_class(hint)
         if cls is None:
             found[name] = Reference(variable, hint)
             continue
         text = Reference(variable, str)
-        hint = Optional[hint] if variable.has_none_default else hint
+        hint = Optional[hint] if parameter.default is None else hint
         if issubclass(cls, enum.Enum):
             found[name] = computed("member", text, cls, hint=hint)
         else:

@@ -43,8 +43,8 @@ class Variable:
     declaration: dict[str, str] | None = None
     #: Whether it is stored item by item, so that a map can iterate over it.
     is_list: bool = False
-    #: Of an input of the run, whose annotation may not say so.
-    has_none_default: bool = False
+    #: Of an input of the run: the type of its default, which its annotation may not include.
+    default_type: type | None = None
 
 
 @dataclass(eq=False)

@@ -236,8 +236,14 @@ def _class_task(cls: type, options: Mapping[str, Any], /, *args: Any, **kwargs: 
     return instance
 
 
-def is_class_task(value: object) -> bool:
-    return isinstance(value, type) and isinstance(value.__new__, _Constructor)
+def class_of_task(value: object) -> type | None:
+    """The class, if `value` is a decorated one or the result of `task(SomeClass)`."""
+    if isinstance(value, partial) and value.func is _class_task:
+        cls: type = value.args[0]
+        return cls
+    if isinstance(value, type) and isinstance(value.__new__, _Constructor):
+        return value
+    return None
 
 
 def _decorate_class(cls: type, options: Mapping[str, Any]) -> Any:

@@ -24,7 +24,7 @@ from dagmar.authoring.locations import LOCATION_KEY
 from dagmar.client import binary
 from dagmar.client.binary import Response, Target
 from dagmar.errors import PipelineError
-from dagmar.runtime import calls, data, metrics, parameters, proxy, runner
+from dagmar.runtime import calls, data, event_loop, metrics, parameters, proxy, runner
 
 #: The keys of a Python step that need a process of its own.
 _PROCESS_KEYS = (
@@ -82,8 +82,8 @@ def execute(
             start_new_session=True,
         )
         executor = _Executor(engine, functions)
-        # The instances of class tasks last for one run.
-        stack.callback(calls.unload)
+        event_loop.begin_sharing()
+        stack.callback(_unload)
         with engine:
             executor.serve(listener)
         if executor.interruption is not None:
@@ -91,6 +91,14 @@ def execute(
         stdout.seek(0)
         response = Response.parse(engine.returncode, stdout.read())
         return Response(response.code, response.body, executor.exceptions)
+
+
+def _unload() -> None:
+    """The instances of class tasks and their event loop last for one run."""
+    with ExitStack() as restore:
+        _leave_event_loop(restore)
+        calls.unload()
+        event_loop.end_sharing()
 
 
 class _Executor:

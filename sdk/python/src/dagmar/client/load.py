@@ -23,7 +23,7 @@ from typing import Any
 
 from dagmar.authoring import locations, yaml
 from dagmar.authoring.pipelines import PipelineFunction
-from dagmar.client import programs, text_arguments
+from dagmar.client import programs, single_task, text_arguments
 from dagmar.client.programs import LoadError
 from dagmar.errors import PipelineError
 
@@ -56,6 +56,12 @@ def _load(request: dict[str, Any]) -> dict[str, Any]:
     name, found = programs.select(module, file, request["name"])
     if isinstance(found, PipelineFunction):
         return {"name": name, **_define(found, request)}
+    if single_task.is_task(found):
+        pipeline = single_task.pipeline_of(found, {*request["parameters"], *request["inherited"]})
+        return {"name": name, "is_task": True, **_define(pipeline, request)}
+    if single_task.is_task(type(found)):
+        advice = f"dagmar run {file}:{type(found).__name__}    with `-p` for its constructor"
+        raise LoadError(f"{file}:{name} is an instance of a task; name its class", help=[advice])
     if callable(found):
         return {"document": yaml.dump_json(_single_step(found, module, name), indent=0)}
     return {"name": name, "document": yaml.dump_json(found.document(), indent=0)}
@@ -87,7 +93,7 @@ def _define(pipeline: PipelineFunction[..., Any], request: dict[str, Any]) -> di
 def _single_step(function: Any, module: ModuleType, name: str) -> dict[str, Any]:
     step = {"command_type": "python", "command": f"{module.__name__}:{name}"}
     steps = {name.replace(".", " "): step}
-    line = locations.definition_line(locations.unwrap_task(function))
+    line = locations.definition_line(function)
     return locations.with_search_path({locations.LOCATION_KEY: line, "steps": steps})
 
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from dagmar.authoring import locations
 from dagmar.errors import StepError
-from dagmar.runtime import attempt, cancellation, coercion, data, outputs, results
+from dagmar.runtime import attempt, cancellation, coercion, data, event_loop, outputs, results
 from dagmar.runtime.parameters import INPUTS
 from dagmar.runtime.values import EXPRESSION_KEY
 
@@ -68,6 +68,8 @@ def construct(cls: type) -> Any:
 
     def create() -> Any:
         args, kwargs = _bind(cls, cls.__qualname__, CONSTRUCTOR_PREFIX)
+        if _is_asynchronous(cls.__call__):
+            event_loop.activate()
         return cls(*args, **kwargs)
 
     declared, _, has_kwargs = _class_signature(cls)
@@ -112,6 +114,13 @@ def by_value() -> Any:
 def evaluate(value: Any) -> Any:
     """The command of a step that computes an expression for the engine, such as a map's items."""
     return value
+
+
+def _is_asynchronous(function: Any) -> bool:
+    import inspect
+
+    function = inspect.unwrap(function, stop=inspect.iscoroutinefunction)
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
 def _has_call_method(cls: type) -> bool:
@@ -256,9 +265,7 @@ def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any])
         import inspect
 
         if inspect.isawaitable(value) or inspect.isasyncgen(value):
-            import asyncio
-
-            return asyncio.run(_cancellable(value))
+            return event_loop.run(_cancellable(value))
         return list(value) if inspect.isgenerator(value) else value
     except FileNotFoundError as error:
         _explain_missing_file(error, [*args, *kwargs.values()])

@@ -46,6 +46,10 @@ def call(step: Callable[..., None], *arguments: Any) -> None:
             _terminate()
 
 
+def is_requested() -> bool:
+    return _is_requested
+
+
 def _is_installed() -> bool:
     return _signal.getsignal(_signal.SIGTERM) is _on_signal
 

@@ -11,7 +11,7 @@ import os
 import sys
 import time
 
-from dagmar.runtime import calls, parameters, runner, tracing, usage
+from dagmar.runtime import calls, event_loop, parameters, runner, tracing, usage
 from dagmar.runtime.parameters import ENVIRONMENT, FS_CODEC, INPUTS
 
 _SOCKET = 3
@@ -38,6 +38,7 @@ def main() -> None:
     del sys.modules["resource"]
     runner.set_up_process(target, aliases)
     process = _Process(mode, target, socket)
+    event_loop.begin_sharing()
     while True:
         exit_code = process.run_step(arguments, returns)
         os.write(socket, bytes([_FINISHED, exit_code]) + usage.so_far())
@@ -56,6 +57,7 @@ def main() -> None:
             else:
                 process.change_variable(name, value if is_set else None)
     calls.unload()
+    event_loop.end_sharing()
 
 
 def _receive(socket: int) -> list[bytes]:
