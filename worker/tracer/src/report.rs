@@ -201,11 +201,13 @@ mod tests {
                 ..Access::new(Found::Unreadable)
             },
         ];
-        let report = Report {
+        let mut report = Report {
             started_at: Some(WallTime(3)),
-            accesses: accesses
-                .map(|access| (TracedPath::new("in"), access))
-                .into(),
+            accesses: ["a", "b", "c", "d", "in"]
+                .map(TracedPath::new)
+                .into_iter()
+                .zip(accesses)
+                .collect(),
             connections: ["192.0.2.1:443".to_owned()].into(),
             sockets: [TracedPath::new("/run/db")].into(),
             values: ["rate".to_owned()].into(),
@@ -215,13 +217,20 @@ mod tests {
             gap: Some("no permission".to_owned()),
             charge: Charge::default(),
         };
-        let file = tempfile::NamedTempFile::new().unwrap();
-        report.write(file.path()).unwrap();
-        let golden = dagmar_golden::frozen("tracer-report-v1.bin", &fs::read(&file).unwrap());
-        fs::write(&file, golden).unwrap();
+        let golden = dagmar_golden::frozen("tracer-report-paths-v1.bin", &metered::seal(&report));
+        assert_eq!(read(&golden), report);
+
+        // This earlier sample has the same accesses, all under the last path.
+        report.accesses = report.accesses.split_off(&TracedPath::new("in"));
         assert_eq!(
-            Report::read(file.path(), &dagmar_storage::NoBlobs).unwrap(),
+            read(&dagmar_golden::recorded("tracer-report-v1.bin")),
             report
         );
+    }
+
+    fn read(bytes: &[u8]) -> Report {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, bytes).unwrap();
+        Report::read(file.path(), &dagmar_storage::NoBlobs).unwrap()
     }
 }
