@@ -63,7 +63,10 @@ pub fn export(
     pass_env::report_stored(compiled, &session.notices());
 
     let output = output.unwrap_or(Path::new(engine.output_file()));
-    files::replace(&session.project.root().join(output), workflow.as_bytes())?;
+    files::replace(
+        &session.project.working_dir().join(output),
+        workflow.as_bytes(),
+    )?;
     let file = output.display().to_string();
     report_written(session, &file, compiled.step_count as u64, format)?;
 

@@ -23,7 +23,7 @@ use dagmar_standalone::signals;
 use serde_json::json;
 
 use self::end_report::report_end;
-pub use self::end_report::{report, retry_hint};
+pub use self::end_report::{report, retry_hint, warn_about_python};
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::{OutputFormat, VerbosityArguments};

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 use dagmar_compiler::PipelineSource;
+use dagmar_submission::ProjectDir;
 use dagmar_submission::source::{self, DEFAULT_PIPELINE_FILES, Overrides, PipelineFile};
 
 use crate::options::ParameterArguments;
@@ -32,8 +33,8 @@ pub fn function(session: &BaseSession, argument: &Path) -> Option<InlinePipeline
         .extension()
         .is_some_and(|extension| extension == "ipynb");
     // Any other file is a pipeline, even if its name looks like a function.
-    let is_pipeline =
-        PipelineFile::python(argument).is_some() || session.project.root().join(argument).exists();
+    let is_pipeline = PipelineFile::python(argument).is_some()
+        || session.project.working_dir().join(argument).exists();
     if is_pipeline && !is_notebook {
         return None;
     }
@@ -115,15 +116,15 @@ fn find_pipeline_file(
     verb: &str,
     file: Option<&Path>,
 ) -> Result<PathBuf, Error> {
-    let root = session.project.root();
+    let directory = &session.project.working_dir();
     match file {
-        Some(file) if root.join(parse(file).path()).exists() => Ok(file.to_owned()),
+        Some(file) if directory.join(parse(file).path()).exists() => Ok(file.to_owned()),
         Some(argument) => {
             let parsed = parse(argument);
             let file = parsed.path();
             let name = file.display();
             let error = Error::new(Code::NoPipelineFile, format!("file {name} not found"));
-            Err(match similar(root, file) {
+            Err(match similar(directory, file) {
                 Some(similar) => error
                     .with_detail(format!("did you mean {}?", similar.display()))
                     .with_help(format!(
@@ -136,25 +137,37 @@ fn find_pipeline_file(
         None => {
             let found = DEFAULT_PIPELINE_FILES
                 .into_iter()
-                .find(|name| root.join(name).is_file());
-            found.map(PathBuf::from).ok_or_else(|| {
-                let searched = DEFAULT_PIPELINE_FILES.join(", ");
-                let dir = root.display();
-                Error::new(
-                    Code::NoPipelineFile,
-                    format!("no pipeline file: looked for {searched} in {dir}"),
-                )
-                .with_help(format!("dagmar {verb} path/to/file.yaml"))
-            })
+                .find(|name| directory.join(name).is_file());
+            found
+                .map(PathBuf::from)
+                .ok_or_else(|| no_default_file(&session.project, verb))
         }
     }
 }
 
+fn no_default_file(project: &ProjectDir, verb: &str) -> Error {
+    let message = format!(
+        "no pipeline file: looked for {} in {}",
+        DEFAULT_PIPELINE_FILES.join(", "),
+        project.working_dir().display()
+    );
+    let error = Error::new(Code::NoPipelineFile, message)
+        .with_help(format!("dagmar {verb} path/to/file.yaml"));
+    let mut names = DEFAULT_PIPELINE_FILES.into_iter();
+    match names.find(|name| project.root().join(name).is_file()) {
+        Some(name) => error.with_help(format!(
+            "cd {}    the root of the project has {name}",
+            project.path_to("").display()
+        )),
+        None => error,
+    }
+}
+
 /// Finds a file in the same directory with a similar name.
-fn similar(root: &Path, file: &Path) -> Option<PathBuf> {
+fn similar(directory: &Path, file: &Path) -> Option<PathBuf> {
     let requested = file.file_name()?.to_str()?;
     let parent = file.parent().unwrap_or(Path::new(""));
-    let entries = std::fs::read_dir(root.join(parent)).ok()?;
+    let entries = std::fs::read_dir(directory.join(parent)).ok()?;
     let names = entries
         .flatten()
         .filter_map(|entry| entry.file_name().into_string().ok());

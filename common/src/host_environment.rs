@@ -116,6 +116,25 @@ impl PythonInstallation {
     }
 }
 
+/// The package of a name such as `Jinja2-3.1.4.dist-info` or `six-1.16.0-py3.11.egg-info`.
+pub fn parse_package_entry(entry: &str) -> Option<(String, String)> {
+    let stem = entry
+        .strip_suffix(".dist-info")
+        .or_else(|| entry.strip_suffix(".egg-info"))?;
+    let mut parts = stem.split('-');
+    let name = parts.next()?;
+    let version = parts.next()?;
+    // pip renames a package to `~andas` while it removes it.
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        .then(|| (normalize(name), version.to_owned()))
+}
+
+/// A name as PEP 503 normalizes it.
+fn normalize(name: &str) -> String {
+    let words = name.split(['-', '_', '.']).filter(|word| !word.is_empty());
+    words.collect::<Vec<_>>().join("-").to_ascii_lowercase()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -228,7 +228,7 @@ fn append_inputs(
     // content may have come with an import.
     let resolve = |path: &PathBuf| {
         path.canonicalize()
-            .unwrap_or_else(|_| project.root().join(path))
+            .unwrap_or_else(|_| project.working_dir().join(path))
     };
     let external: Vec<PathBuf> = options.external.iter().map(resolve).collect();
     let mut inputs = HashOnlyFiles::new(project.root(), store, &external);

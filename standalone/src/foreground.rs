@@ -61,19 +61,33 @@ pub(crate) fn launch(
     live.record_jobs(submission.context.jobs)?;
     live.record_terminal(terminal)?;
     if let Some(contents) = &submission.context.fresh_directory
-        && let Err(error) = crate::fresh_directory::create(directory, &live, contents)
+        && let Err(error) =
+            crate::fresh_directory::create(directory, &live, contents, &submission.context.base_dir)
     {
         // If this fails, the next run in this directory removes it.
         let _ = live.remove();
         return Err(error.with_detail("nothing was submitted"));
     }
 
+    enter_base_dir(project, &submission.context);
     start(
         directory,
         live,
         FirstCommand::Launch(Box::new(launch)),
         detail,
     )
+}
+
+/// Moves this process to the directory from which its run was submitted, because the settings of
+/// sinks can have relative paths, such as `sqlite:runs.db`.
+fn enter_base_dir(project: &Project, context: &RunContext) {
+    let has_local_sinks = context.reproduction.is_none() && context.export_time.is_none();
+    if has_local_sinks
+        && context.base_dir != project.dir().subdirectory()
+        && let Err(error) = std::env::set_current_dir(project.root().join(&context.base_dir))
+    {
+        tracing::warn!(%error, "cannot enter the directory of the run");
+    }
 }
 
 /// A new run has the caller's pipeline, unless it repeats the record of somebody else.
@@ -204,6 +218,7 @@ fn record_start(
     }
 
     let record = runs.run_log(run)?.record;
+    enter_base_dir(&directory.project, &record.context);
     let project = directory.project.dir();
     if let Origin::Own(own) = Origin::of(&*directory.service(), project, &record)?
         && let Some(changed) = pipeline_files::changed_file(project.root(), own)

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use dagmar_common::context::FreshDirectory;
 use dagmar_common::data::{display_path, is_plain_path};
 use dagmar_common::error::{Code, Error};
+use dagmar_storage::code_snapshot::create_base_dir;
 use dagmar_storage::tree::{Existing, Tree, Unpacker, escapes_directory};
 use dagmar_storage::{BlobSource, files, hash, regular_file};
 
@@ -44,6 +45,7 @@ pub(crate) fn create(
     blobs: &dyn BlobSource,
     live: &LiveRun,
     contents: &FreshDirectory,
+    base_dir: &str,
 ) -> Result<(), Error> {
     let canonical = |path: &Path| {
         path.canonicalize()
@@ -60,6 +62,7 @@ pub(crate) fn create(
 
     files::create_dir_all(root.join(nested).parent().unwrap_or(&root))?;
     fill(blobs, contents, &working_tree, &root.join(nested))?;
+    create_base_dir(blobs, &root.join(nested), base_dir)?;
     for path in &contents.outside_links {
         let link = new_path(&root, Path::new(path))?;
         symlink(Path::new("/").join(path), &link)

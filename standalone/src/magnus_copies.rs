@@ -27,8 +27,9 @@ enum Destination {
 pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Result<(), Error> {
     let run = &ended.record.run_id;
     let context = &ended.record.context;
-    let logs = Destination::of(context.run_log_store.as_ref(), project.root())?;
-    let catalog = Destination::of(context.catalog.as_ref(), project.root())?;
+    let base = project.root().join(&context.base_dir);
+    let logs = Destination::of(context.run_log_store.as_ref(), &base)?;
+    let catalog = Destination::of(context.catalog.as_ref(), &base)?;
     if let Some(destination) = logs {
         let name = format!("{run}.json");
         let path = match &destination {

@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error};
+use dagmar_daemon::user::sudo_caller;
 
 /// Creates a directory with mode 0700; an existing one is left as it is.
 pub fn make_directory(path: &Path) -> Result<(), Error> {
@@ -66,12 +67,6 @@ fn foreign_directory(directory: &Path, owner: u32, own_uid: u32) -> Error {
         .with_help(format!(
             "export DAGMAR_DIR=.dagmar-{own_uid}    for your own runs in a shared directory"
         ))
-}
-
-/// The user who called `sudo`, if this process runs as root through it.
-fn sudo_caller() -> Option<u32> {
-    let caller = std::env::var("SUDO_UID").ok()?.parse().ok()?;
-    rustix::process::geteuid().is_root().then_some(caller)
 }
 
 /// Makes the `sudo` caller the owner of the files that this process creates, if that user owns

@@ -19,7 +19,7 @@ use dagmar_storage::BlobStore;
 use dagmar_storage::checkpoint::run_hash;
 use dagmar_storage::references::BlobUses;
 use dagmar_storage::upload;
-use dagmar_submission::{Origin, code_snapshot, pipeline_files};
+use dagmar_submission::{Origin, code_snapshot, pipeline_files, python_packages};
 
 use crate::{Project, StandaloneBackend, checkpoints, sent_marker};
 
@@ -71,6 +71,8 @@ impl Transfer<'_> {
             ));
         }
 
+        self.warn_about_unused_packages(&submission)?;
+
         let generation = archive.manifest.record.generation + 1;
         let reuse = Some(ResultReuse::Transferred(plan::transferred(
             &plan, generation,
@@ -95,6 +97,24 @@ impl Transfer<'_> {
             plan: Some(plan),
             ..started?
         })
+    }
+
+    /// The run keeps its graph, which was compiled for the Python of this machine.
+    fn warn_about_unused_packages(&self, submission: &Submission) -> Result<(), Error> {
+        let root = self.directory.project.root();
+        let Some(file) = python_packages::declaring_file(root, &submission.context.pipeline_file)
+        else {
+            return Ok(());
+        };
+        let tasks = submission.decode_graph()?.tasks;
+        let mut environments = tasks.iter().map(|task| &task.environment);
+        if environments.any(|own| own.python.is_none() && own.container.is_none()) {
+            self.directory.notices.warn(format!(
+                "a transferred run uses the packages of {file} only in steps that name it under \
+                 `python`"
+            ));
+        }
+        Ok(())
     }
 
     /// Plans the next generation, and uploads all files that it needs.

@@ -367,3 +367,73 @@ fn a_uv_lock_needs_uv() {
     let log = project.dagmar(&["logs", "r"]).out;
     assert!(log.contains("uv.lock needs uv"), "{log}");
 }
+
+/// Starts a cluster in a directory that also gets its environments, and returns its address.
+fn start_cluster(directory: &TestProject) -> String {
+    assert_success(dagmar_with(directory, directory, &["dev", "--detach"]));
+    let variables = directory.dagmar(&["dev", "env"]).out;
+    let address = variables
+        .lines()
+        .find_map(|line| line.strip_prefix("export DAGMAR_ADDR="));
+    address
+        .expect("it has an address")
+        .trim_matches('\'')
+        .to_owned()
+}
+
+const UNDECLARED_STEPS: &str = r#"
+parameters:
+  plan: {type: text, default: "steps: {inner: {command: python -c 'import app'}}"}
+steps:
+  locked: {command: python -c 'import app'}
+  generated: {type: section, from: plan}
+  plain: {command: 'test -z "${VIRTUAL_ENV:-}"', python: false}
+"#;
+
+#[test]
+fn a_cluster_uses_the_uv_lock_of_the_project() {
+    let project = uv_project();
+    project.write(".gitignore", "uv.lock\n");
+    project.write("pipeline.yaml", UNDECLARED_STEPS);
+    fs::create_dir(project.path("notebooks")).expect("the directory is writable");
+    let cluster = TestProject::new();
+    let on = start_cluster(&cluster);
+
+    let mut command = project.command(&["run", "../pipeline.yaml", "--on", &on]);
+    command.current_dir(project.path("notebooks"));
+    assert_exit(
+        RunningCommand::start(command).wait(),
+        0,
+        &["packages of uv.lock"],
+    );
+}
+
+#[test]
+fn a_cluster_prefers_the_header_of_a_script_and_keeps_its_environment_after_an_edit() {
+    let project = uv_project();
+    let wheel = Command::new("python3")
+        .args(["-c", PACKAGE])
+        .current_dir(project.path(""))
+        .output();
+    stdout_of(&wheel.expect("there is a Python"));
+    let cluster = TestProject::new();
+    let on = start_cluster(&cluster);
+
+    let with_url = format!(
+        "['tiny @ file://{}']",
+        project.path("tiny-1.0-py3-none-any.whl").display()
+    );
+    let with_settings = "['tiny']\n# tool.uv.sources.tiny.path = 'tiny-1.0-py3-none-any.whl'";
+    for dependencies in [&with_url, with_settings] {
+        for function in ["first", "second"] {
+            let script = format!(
+                "# /// script\n# requires-python = '>=3.9'\n# dependencies = {dependencies}\n# ///\n\
+                 def {function}():\n    import tiny\n"
+            );
+            project.write("flow.py", &script);
+            assert_success(project.dagmar(&["run", &format!("flow.py:{function}"), "--on", &on]));
+            let log = project.dagmar(&["logs", "@latest", "--on", &on]).out;
+            assert_eq!(log.contains("building"), function == "first", "{log}");
+        }
+    }
+}

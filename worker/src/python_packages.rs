@@ -6,6 +6,8 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::host_environment::parse_package_entry;
+
 use crate::untrusted_files;
 
 /// Further packages are ignored, because a step can fill a directory with any number of names.
@@ -51,22 +53,9 @@ fn entries_where(dir: &Path, is_wanted: impl Fn(&OsStr) -> bool) -> Vec<PathBuf>
     names.into_iter().map(|name| dir.join(name)).collect()
 }
 
-/// The package of a name such as `Jinja2-3.1.4.dist-info` or `six-1.16.0-py3.11.egg-info`.
-pub fn parse_entry(entry: &str) -> Option<(String, String)> {
-    let stem = entry
-        .strip_suffix(".dist-info")
-        .or_else(|| entry.strip_suffix(".egg-info"))?;
-    let mut parts = stem.split('-');
-    let name = parts.next()?;
-    let version = parts.next()?;
-    // pip renames a package to `~andas` while it removes it.
-    name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        .then(|| (normalize(name), version.to_owned()))
-}
-
 fn read_entry(path: &Path) -> Option<(String, String)> {
     let entry = path.file_name()?.to_str()?;
-    parse_entry(entry).or_else(|| {
+    parse_package_entry(entry).or_else(|| {
         // Debian and `setup.py develop` leave the version out of the name.
         let name = entry.strip_suffix(".egg-info")?;
         let metadata = untrusted_files::read(&path.join("PKG-INFO"), METADATA_BYTES_MAX).ok()?;
@@ -74,12 +63,6 @@ fn read_entry(path: &Path) -> Option<(String, String)> {
         let version = metadata
             .lines()
             .find_map(|line| line.strip_prefix("Version: "))?;
-        parse_entry(&format!("{name}-{version:.64}.egg-info"))
+        parse_package_entry(&format!("{name}-{version:.64}.egg-info"))
     })
-}
-
-/// A name as PEP 503 normalizes it.
-fn normalize(name: &str) -> String {
-    let words = name.split(['-', '_', '.']).filter(|word| !word.is_empty());
-    words.collect::<Vec<_>>().join("-").to_ascii_lowercase()
 }

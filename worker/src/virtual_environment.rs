@@ -9,6 +9,7 @@ mod builder;
 mod integrity;
 mod local;
 mod lockfile;
+mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -21,12 +22,15 @@ pub use builder::main;
 use dagmar_common::graph::{PythonEnvironment, PythonPin, Task};
 use dagmar_common::host_environment::PythonInstallation;
 use dagmar_common::ids::Digest;
+use dagmar_common::project_path;
 use dagmar_supervisor::sync::lock;
 use serde::{Deserialize, Serialize};
 
 use self::integrity::PackageHashes;
 use self::local::{LocalPackage, PackageLink};
 use self::lockfile::LockFormat;
+use self::script::Script;
+use crate::task::location::base_directory;
 use crate::{python_packages, run_as, untrusted_files};
 
 /// The first argument that makes a program the builder of an environment.
@@ -75,11 +79,14 @@ pub struct VirtualEnvironment {
     /// The file of the requirements or the lockfile.
     file: Option<PathBuf>,
     format: Option<LockFormat>,
+    /// Takes the place of `file` if the requirements are in the header of a script.
+    script: Option<Script>,
     is_locked: bool,
     /// Whether the file leaves no version open, and the installer would refuse constraints.
     is_exact: bool,
     pin: Option<Pin>,
     /// The directory to which paths of packages are relative.
+    base: PathBuf,
     project: PathBuf,
     /// The directories of packages of which the environment gets copies.
     copied: Vec<PathBuf>,
@@ -110,10 +117,12 @@ impl VirtualEnvironment {
         let Some(requested) = &task.environment.python else {
             return Ok(None);
         };
-        run_as::impersonate(|| Self::inspect(requested, directory, is_copy, cache_dir)).map(Some)
+        run_as::impersonate(|| Self::inspect(task, requested, directory, is_copy, cache_dir))
+            .map(Some)
     }
 
     fn inspect(
+        task: &Task,
         requested: &PythonEnvironment,
         directory: &Path,
         is_copy: bool,
@@ -128,14 +137,21 @@ impl VirtualEnvironment {
         } = requested;
         let is_locked = !lockfile.is_empty();
         let name = if is_locked { lockfile } else { requirements };
-        let file = (!name.is_empty()).then(|| directory.join(name));
-        let format = file.as_deref().and_then(LockFormat::of);
+        let base = base_directory(task, directory);
+        let path = project_path::from_root(&task.environment.base_dir, name);
+        let path = (!name.is_empty()).then(|| directory.join(path));
         let mut text = format!("{version}\n{is_locked}\n{}\n", packages.join("\n"));
-        let local = add_requirements(file.as_deref(), format, directory, is_copy, &mut text)
-            .map_err(|error| ResolveError::Requirements {
+        let Requirements {
+            file,
+            format,
+            script,
+            local,
+        } = Requirements::read(path, directory, &base, is_copy, &mut text).map_err(|error| {
+            ResolveError::Requirements {
                 name: name.clone(),
                 error: Arc::new(error),
-            })?;
+            }
+        })?;
         let is_exact = format.is_some() || text.contains("--hash");
         add_fingerprints(&local, &mut text)?;
 
@@ -152,9 +168,11 @@ impl VirtualEnvironment {
             packages: packages.clone(),
             file,
             format,
+            script,
             is_locked,
             is_exact,
             pin: None,
+            base,
             project: directory.to_owned(),
             copied: copied.map(|package| package.path).collect(),
             links_project,
@@ -280,24 +298,56 @@ pub fn cache_dir(inherited: &[(OsString, OsString)], fallback: &Path) -> PathBuf
         .join("python")
 }
 
-/// Adds the requirements or the lockfile to `text`, and returns the packages that have a path.
-fn add_requirements(
-    file: Option<&Path>,
+/// Where the packages of an environment come from.
+#[derive(Default)]
+struct Requirements {
+    file: Option<PathBuf>,
     format: Option<LockFormat>,
-    project: &Path,
-    is_copy: bool,
-    text: &mut String,
-) -> io::Result<Vec<LocalPackage>> {
-    if let Some(file) = file {
-        if let Some(format) = format {
-            return format.read(file, project, text);
+    script: Option<Script>,
+    /// The packages that have a path.
+    local: Vec<LocalPackage>,
+}
+
+impl Requirements {
+    /// Adds the requirements, the lockfile or the header of a script to `text`.
+    fn read(
+        file: Option<PathBuf>,
+        project: &Path,
+        base: &Path,
+        is_copy: bool,
+        text: &mut String,
+    ) -> io::Result<Self> {
+        if let Some(path) = &file {
+            if path.extension().is_some_and(|extension| extension == "py") {
+                let script = Script::read(path, text)?;
+                return Ok(Requirements {
+                    local: script.local_packages(base),
+                    script: Some(script),
+                    ..Requirements::default()
+                });
+            }
+            if let Some(format) = LockFormat::of(path) {
+                return Ok(Requirements {
+                    local: format.read(path, project, text)?,
+                    format: Some(format),
+                    file,
+                    script: None,
+                });
+            }
+            add_text(path, text, 0, &mut 0)?;
         }
-        add_text(file, text, 0, &mut 0)?;
+
+        let copy = is_copy.then_some(project);
+        let local = text
+            .lines()
+            .filter_map(|line| LocalPackage::from_requirement(line, base, copy))
+            .collect();
+        Ok(Requirements {
+            file,
+            local,
+            ..Requirements::default()
+        })
     }
-    Ok(text
-        .lines()
-        .filter_map(|line| LocalPackage::from_requirement(line, project, is_copy))
-        .collect())
 }
 
 fn add_fingerprints(packages: &[LocalPackage], text: &mut String) -> Result<(), ResolveError> {

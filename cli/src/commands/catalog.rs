@@ -338,7 +338,7 @@ fn lineage_request(
     // Resolve symbolic links as the tracer does, or the path would match no trace.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let root = resolve(session.project.root());
-    let path = resolve(&root.join(argument));
+    let path = resolve(&session.project.working_dir().join(argument));
     let text = display_path(argument);
     let traced_path = display_path(path.strip_prefix(&root).unwrap_or(&path));
     if path.is_file() || path.is_dir() {

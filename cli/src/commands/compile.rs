@@ -62,9 +62,10 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
         is_graph_only: true,
         ..source
     };
-    // So are passed variables, unless another engine runs it.
+    // So are passed variables and the directory, unless another engine runs it.
     if arguments.to == CompileTarget::Graph {
         source.read_variable = None;
+        source.project = Default::default();
     }
     let compiled = source.compile().map_err(Failure::Rejected)?;
     session.print_warnings(&compiled.warnings);
@@ -85,7 +86,7 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
     };
 
     files::replace(
-        &session.project.root().join(output),
+        &session.project.working_dir().join(output),
         &graph_file::seal(&compiled.graph),
     )?;
 

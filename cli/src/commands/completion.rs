@@ -73,7 +73,7 @@ pub fn execute(arguments: &CompletionArguments) -> CommandResult {
 
 /// Writes the manual pages of all commands into a directory.
 pub fn man(session: &BaseSession, arguments: &ManArguments) -> CommandResult {
-    let directory = session.project.root().join(&arguments.directory);
+    let directory = session.project.working_dir().join(&arguments.directory);
     let to_error = |error| Error::storage("write to", &directory, &error);
     std::fs::create_dir_all(&directory).map_err(to_error)?;
     clap_mangen::generate_to(Arguments::command(), &directory).map_err(to_error)?;

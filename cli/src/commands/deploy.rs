@@ -43,7 +43,7 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
     let file = arguments
         .file
         .as_deref()
-        .map(|file| within(session.project.root(), file));
+        .map(|file| within(&session.project.working_dir(), file));
     let file = source::locate(session, "deploy", file)?;
     let mut source = deployment::template(source::build(session, file, &arguments.parameters));
     let builder = session.submission_builder();

@@ -26,7 +26,7 @@ pub struct InitArguments {
 }
 
 pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
-    let path = session.project.root().join(&arguments.file);
+    let path = session.project.working_dir().join(&arguments.file);
     let file = shell_quote(&arguments.file.display().to_string());
     let command = if file == "pipeline.yaml" {
         "dagmar run".to_owned()

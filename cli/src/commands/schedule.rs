@@ -55,7 +55,7 @@ pub fn execute(session: &BaseSession, action: &ScheduleAction) -> CommandResult 
         }
         ScheduleAction::Ls => ls(session)?,
         ScheduleAction::Remove { schedule } => {
-            let name = schedules::remove(session.project.root(), schedule)?;
+            let name = schedules::remove(&session.project.working_dir(), schedule)?;
             print_line(format!("removed schedule {name}"))?;
         }
         // This is the command that systemd and cron run.
@@ -87,7 +87,7 @@ fn install(
     source.is_template = true;
     session.python.load(&mut source)?;
     let pipeline = source.compile().map_err(Failure::Rejected)?;
-    let root = session.project.root();
+    let directory = &session.project.working_dir();
     let argument = file.unwrap_or(&source.file);
     let file = shell_quote(&argument.display().to_string());
     let Some(schedule) = schedules::schedule_of(&pipeline, &session.notices())? else {
@@ -102,9 +102,9 @@ fn install(
         );
     };
 
-    let name = schedules::name_for(root, argument);
+    let name = schedules::name_for(directory, argument);
     let arguments = run_arguments(parameters);
-    let hints = schedules::install(&name, root, &pipeline, &schedule, arguments)?;
+    let hints = schedules::install(&name, directory, &pipeline, &schedule, arguments)?;
     dagmar_submission::pass_env::report_stored(&pipeline, &session.notices());
     let next = render::next_time(&schedule, clock::wall());
     print_line(format!("scheduled {file}, next run on {next}"))?;

@@ -67,6 +67,9 @@ pub fn execute(session: &Session, arguments: &ShowArguments) -> CommandResult {
         lines => lines?,
     };
     print_lines(lines)?;
+    if target.path.is_none() {
+        crate::follow::warn_about_python(session, &target.run);
+    }
     Ok(Exit::Success)
 }
 

@@ -4,7 +4,7 @@ use dagmar_api::CompletedRun;
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{RunStatus, RunSummary};
-use dagmar_runs::step_trace;
+use dagmar_runs::{python_mismatch, step_trace};
 
 use super::{FollowOptions, Verbosity};
 use crate::exit::Exit;
@@ -51,6 +51,7 @@ pub(super) fn report_end(
     for warning in &completion.warnings {
         session.notices().warn(warning);
     }
+    warn_about_python(session, run);
 
     if options.format == OutputFormat::Json {
         session.print_run_log(&RunTarget::run(run.clone()))?;
@@ -58,6 +59,17 @@ pub(super) fn report_end(
     match printed {
         Err(error) if exit == Exit::Success => Err(error.into()),
         _ => Ok(exit),
+    }
+}
+
+/// Warns if workers had other versions than the submitter. An error must not hide how the run ended.
+pub fn warn_about_python(session: &Session, run: &RunId) {
+    if session.service.shares_working_tree() {
+        return;
+    }
+    let lines = python_mismatch::warning(&*session.service, run).unwrap_or_default();
+    if !lines.is_empty() {
+        session.notices().warn(lines.join("\n"));
     }
 }
 

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use dagmar_common::error::escape_invisible;
-use dagmar_common::graph::{CacheDefaults, Graph, PassedVariables, SecretSource, ValueDefaults};
+use dagmar_common::graph::{
+    CacheDefaults, Graph, PassedVariables, ProjectDefaults, SecretSource, ValueDefaults,
+};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::value::Value;
 
@@ -25,18 +27,31 @@ pub enum SectionError {
     HasTimeLimit,
 }
 
+/// What a section inherits from the run's pipeline and configuration.
+#[derive(Default)]
+pub struct SectionDefaults {
+    pub secrets: SecretSource,
+    pub data_folder: Option<String>,
+    pub executor: Option<Plugin>,
+    pub cache_defaults: CacheDefaults,
+    pub value_defaults: ValueDefaults,
+    pub pass_env: Option<PassedVariables>,
+    pub project_defaults: ProjectDefaults,
+}
+
 /// Compiles a section from the value of a parameter: an object or a YAML string with the keys of a
-/// pipeline. The other arguments are inherited from the run's pipeline and configuration. Only the
-/// first error is shown.
-pub fn compile_section(
-    value: &Value,
-    secrets: SecretSource,
-    data_folder: Option<String>,
-    executor: Option<Plugin>,
-    cache_defaults: CacheDefaults,
-    value_defaults: ValueDefaults,
-    pass_env: Option<PassedVariables>,
-) -> Result<Graph, SectionError> {
+/// pipeline. Only the first error is shown.
+pub fn compile_section(value: &Value, defaults: SectionDefaults) -> Result<Graph, SectionError> {
+    let SectionDefaults {
+        secrets,
+        data_folder,
+        executor,
+        cache_defaults,
+        value_defaults,
+        pass_env,
+        project_defaults,
+    } = defaults;
+
     // JSON escapes some characters as surrogate pairs, which YAML does not accept.
     let text = value
         .as_text()
@@ -52,6 +67,7 @@ pub fn compile_section(
     report.cache_defaults = cache_defaults;
     report.value_defaults = value_defaults;
     report.inherited_variables = pass_env;
+    report.packages_file = project_defaults.packages_file;
     let compiled = finish(&source, report);
     let Some(mut graph) = compiled.graph else {
         return Err(SectionError::Invalid(compiled.diagnostics));
@@ -65,6 +81,7 @@ pub fn compile_section(
     if graph.time_limit.take().is_some() {
         return Err(SectionError::HasTimeLimit);
     }
+    graph.rebase_tasks(&project_defaults.base_dir);
     Ok(graph)
 }
 
@@ -100,15 +117,7 @@ mod tests {
 
     fn compile(json: &str) -> Result<Graph, SectionError> {
         let value = Value::parse(json).unwrap();
-        compile_section(
-            &value,
-            SecretSource::default(),
-            None,
-            None,
-            CacheDefaults::default(),
-            Default::default(),
-            None,
-        )
+        compile_section(&value, SectionDefaults::default())
     }
 
     #[test]
@@ -172,12 +181,10 @@ mod tests {
         let compiled = |text: &str| {
             compile_section(
                 &Value::text(text),
-                source.clone(),
-                None,
-                None,
-                CacheDefaults::default(),
-                ValueDefaults::default(),
-                None,
+                SectionDefaults {
+                    secrets: source.clone(),
+                    ..SectionDefaults::default()
+                },
             )
         };
 

@@ -16,6 +16,7 @@ mod locate;
 mod nested_pipelines;
 mod parameters;
 mod pipeline;
+mod project;
 pub mod reference;
 mod schema;
 mod source;
@@ -42,7 +43,7 @@ use diagnostic::Report;
 pub use diagnostic::{
     DIAGNOSTICS_MAX, Diagnostic, DiagnosticCode, Diagnostics, Severity, SourceLocation,
 };
-pub use dynamic_section::{SectionError, compile_section};
+pub use dynamic_section::{SectionDefaults, SectionError, compile_section};
 pub use file::read_file;
 pub use locate::PipelineElement;
 pub use parameters::{
@@ -50,6 +51,7 @@ pub use parameters::{
     initial_values,
 };
 pub use pipeline::{CompiledPipeline, ConfigurationSource, PipelineSource};
+pub use project::SourceProject;
 pub use reference::explain;
 pub use schema::schema;
 use source::Source;
@@ -88,6 +90,7 @@ pub fn compile_file(
         capacity,
         configuration,
         CacheDefaults::default(),
+        &SourceProject::default(),
     )
 }
 
@@ -97,13 +100,21 @@ fn compile_file_with(
     capacity: Option<LocalCapacity>,
     configuration: Arc<Configuration>,
     cache_defaults: CacheDefaults,
+    project: &SourceProject,
 ) -> Compilation {
     let source = Source::new(path, text);
     let mut report = Report::new(&source);
     report.cache_defaults = cache_defaults;
     report.capacity = capacity;
+    // A plugin or the image of an export decides which Python a step has.
+    if configuration.executor_plugin().is_none() && configuration.export_target().is_none() {
+        report.packages_file = project.defaults.packages_file.clone();
+    }
     report.configuration = configuration;
-    report.files = Some(nested_pipelines::FileStack::of(path));
+    report.files = Some(nested_pipelines::FileStack::of(
+        path,
+        project.path_to_base(),
+    ));
     finish(&source, report)
 }
 

@@ -12,22 +12,29 @@ use crate::source::{Source, Spanned};
 
 /// The stack of files being compiled, outermost first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct FileStack(Vec<PathBuf>);
+pub(crate) struct FileStack {
+    files: Vec<PathBuf>,
+    /// The directory at which the paths in all of them start.
+    pub base: PathBuf,
+}
 
 impl FileStack {
-    pub fn of(main: &str) -> Self {
-        FileStack(vec![PathBuf::from(main)])
+    pub fn of(main: &str, base: PathBuf) -> Self {
+        FileStack {
+            files: vec![PathBuf::from(main)],
+            base,
+        }
     }
 
     /// Whether another file includes the current one.
     pub fn is_nested(&self) -> bool {
-        self.0.len() > 1
+        self.files.len() > 1
     }
 
-    /// Resolves a path relative to the including file or, as in Magnus, to the current directory.
+    /// Resolves a path relative to the including file or, as in Magnus, to the base directory.
     fn find(&self, name: &str) -> PathBuf {
         let dir = self
-            .0
+            .files
             .last()
             .and_then(|file| file.parent())
             .unwrap_or(Path::new(""));
@@ -35,13 +42,13 @@ impl FileStack {
         if sibling.exists() {
             sibling
         } else {
-            PathBuf::from(name)
+            self.base.join(name)
         }
     }
 
     fn contains(&self, path: &Path) -> bool {
         let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        self.0.iter().any(|file| real(file) == real(path))
+        self.files.iter().any(|file| real(file) == real(path))
     }
 }
 
@@ -51,7 +58,7 @@ pub(crate) fn compile(
     cache_defaults: &CacheDefaults,
     report: &mut Report<'_>,
 ) -> Option<Graph> {
-    let Some(mut files) = report.files.clone() else {
+    let Some(mut stack) = report.files.clone() else {
         let message = "nested pipeline files are not supported here";
         let help = "submit the pipeline with `dagmar run`, which reads nested files";
         report
@@ -60,8 +67,8 @@ pub(crate) fn compile(
         return None;
     };
 
-    let path = files.find(name.value);
-    if files.contains(&path) || files.0.len() > PIPELINE_DEPTH_MAX {
+    let path = stack.find(name.value);
+    if stack.contains(&path) || stack.files.len() > PIPELINE_DEPTH_MAX {
         let message = format!("pipeline `{}` includes itself", sanitize(name.value));
         report.error(DiagnosticCode::Cycle, name.span, message);
         return None;
@@ -81,16 +88,17 @@ pub(crate) fn compile(
     };
 
     let file_name = path.display().to_string();
-    files.0.push(path);
+    stack.files.push(path);
     let source = Source::new(&file_name, &text);
     report
         .nested_files
         .insert(file_name.clone(), Digest::of(text.as_bytes()));
     let mut nested = Report::new(&source);
     nested.capacity = report.capacity.clone();
-    nested.files = Some(files);
+    nested.files = Some(stack);
     nested.cache_defaults = cache_defaults.clone();
     nested.configuration = report.configuration.clone();
+    nested.packages_file = report.packages_file.clone();
     nested.step_budget = report.step_budget;
     let compiled = crate::compile_into(&source, &mut nested);
     report.step_budget = nested.step_budget;

@@ -22,7 +22,8 @@ use crate::graph_file::GraphFile;
 use crate::parameters::given_values;
 use crate::{
     Compilation, Configuration, DiagnosticCode, Diagnostics, GivenData, GivenValue,
-    ParameterSources, compile_file_with, graph_file, initial_values, read_configuration, read_file,
+    ParameterSources, SourceProject, compile_file_with, graph_file, initial_values,
+    read_configuration, read_file,
 };
 
 /// A pipeline, with every source of its parameters and its configuration.
@@ -57,6 +58,7 @@ pub struct PipelineSource {
     /// [`RunContext::data_paths`] of the run from which parameters are inherited.
     pub data_paths: BTreeMap<String, String>,
     pub configuration: ConfigurationSource,
+    pub project: SourceProject,
     /// Whether only the graph is needed. Parameter values are validated, but may be missing.
     pub is_graph_only: bool,
     /// Whether the result is stored for later runs, which supply missing values and their own
@@ -153,11 +155,14 @@ impl PipelineSource {
         }
 
         let given_data = GivenData::find_all(&graph.parameters, &parameters);
-        let mut context = RunContext {
-            pipeline_file: files.name,
-            nested_files: compiled.nested_files.into_iter().collect(),
-            ..self.run_context(&graph, digest, &files.configuration)
-        };
+        let mut context = self.run_context(&graph, digest, &files.configuration);
+        for (file, digest) in compiled.nested_files {
+            let name = self.project.recorded_name(Path::new(&file));
+            context.nested_files.insert(name, digest);
+        }
+        graph.rebase_tasks(&context.base_dir);
+        graph.rebase_secret_files(&context.base_dir);
+
         let partition_notice = match self.bind_logical_time(&graph, &mut parameters, &mut context) {
             Ok(notice) => notice,
             Err(Error { message, help, .. }) => {
@@ -250,9 +255,34 @@ impl PipelineSource {
             trace: self.is_traced,
         };
         let configuration = files.configuration.clone();
-        let compiled =
-            compile_file_with(&files.name, &files.text, capacity, configuration, defaults);
+        let compiled = compile_file_with(
+            &files.name,
+            &files.text,
+            capacity,
+            configuration,
+            defaults,
+            &self.project,
+        );
         (Digest::of(files.text.as_bytes()), compiled)
+    }
+
+    /// Whether the file is a graph from `dagmar compile`.
+    pub fn is_precompiled(&self) -> bool {
+        self.text.is_none() && graph_file::read(&self.file).is_some()
+    }
+
+    /// The name of the pipeline's file in the record of a run.
+    pub fn recorded_file(&self) -> String {
+        // The name of an inline pipeline need not be a path.
+        if self.text.is_some() && !self.file.is_file() {
+            return file_name(Some(&self.file));
+        }
+        self.project.recorded_name(&self.file)
+    }
+
+    fn recorded_name(&self, path: Option<&PathBuf>) -> String {
+        path.map(|path| self.project.recorded_name(path))
+            .unwrap_or_default()
     }
 
     fn run_context(
@@ -262,7 +292,9 @@ impl PipelineSource {
         configuration: &Configuration,
     ) -> RunContext {
         RunContext {
+            base_dir: self.project.defaults.base_dir.clone(),
             pipeline_name: graph.name.clone(),
+            pipeline_file: self.recorded_file(),
             pipeline_digest: match &self.python {
                 Some(_) => std::fs::read(&self.file)
                     .ok()
@@ -272,9 +304,9 @@ impl PipelineSource {
             python_pipeline: self
                 .python
                 .as_ref()
-                .map(|python| with_imports(python, &self.file, graph)),
-            parameters_file: file_name(self.parameters_file.as_deref()),
-            configuration_file: file_name(self.configuration.files.first().map(PathBuf::as_path)),
+                .map(|python| with_imports(python, Path::new(&self.recorded_file()), graph)),
+            parameters_file: self.recorded_name(self.parameters_file.as_ref()),
+            configuration_file: self.recorded_name(self.configuration.files.first()),
             explicit_parameters: self
                 .explicit_parameters()
                 .into_iter()

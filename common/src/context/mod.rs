@@ -23,6 +23,7 @@ use crate::error::{Code, Error};
 use crate::ids::{Digest, check_run_id};
 use crate::limits::{RUN_CONTEXT_BYTES_MAX, RUN_CONTEXT_NAME_BYTES_MAX};
 use crate::namespace::Namespace;
+use crate::project_path;
 use crate::record::{CodeIdentity, RunStatus};
 use crate::time::WallTime;
 
@@ -96,6 +97,7 @@ impl RunContext {
         self.validate_sizes()?;
         self.namespace()?;
         require("jobs", self.jobs != Some(0))?;
+        require("base_dir", project_path::is_directory(&self.base_dir))?;
         self.validate_services()?;
         self.validate_history()?;
         self.validate_preceding_steps()
@@ -110,6 +112,7 @@ impl RunContext {
             ("client", &self.client),
             ("client_host", &self.client_host),
             ("project", &self.project),
+            ("base_dir", &self.base_dir),
             ("pipeline_name", &self.pipeline_name),
             ("pipeline_file", &self.pipeline_file),
             ("parameters_file", &self.parameters_file),

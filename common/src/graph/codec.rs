@@ -9,9 +9,9 @@ use super::map::{Dimension, DimensionValues, FailureAllowance, ItemSource, MapIt
 use super::{
     Backoff, Branch, CacheDefaults, CachePolicy, Catalog, Composite, CompositeMode, DynamicSection,
     ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter,
-    ParameterKind, ParameterKinds, PassedVariables, Placement, PythonEnvironment, PythonFunction,
-    PythonPin, Resources, Return, ReturnKind, Section, Shell, StepArgument, StepDescription, Task,
-    TaskCommand, TaskEnvironment, ValueConversion, ValueDefaults, secrets,
+    ParameterKind, ParameterKinds, PassedVariables, Placement, ProjectDefaults, PythonEnvironment,
+    PythonFunction, PythonPin, Resources, Return, ReturnKind, Section, Shell, StepArgument,
+    StepDescription, Task, TaskCommand, TaskEnvironment, ValueConversion, ValueDefaults, secrets,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::limits::WILDCARD_PATTERNS_MAX;
@@ -340,6 +340,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
             .as_ref()
             .map(PassedVariables::to_wire),
         working_dir: task.environment.working_dir.clone().unwrap_or_default(),
+        base_dir: task.environment.base_dir.clone(),
         container: task.environment.container.clone().unwrap_or_default(),
         executor: task.environment.executor.as_ref().map(Plugin::to_string),
         python_environment: task
@@ -581,6 +582,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
                 .collect(),
             pass_env: message.pass_env.map(PassedVariables::from_wire),
             working_dir: non_empty(message.working_dir),
+            base_dir: message.base_dir,
             container: non_empty(message.container),
             executor: message.executor.map(plugin_from_wire).transpose()?,
             python: message.python_environment.map(python_environment_from_wire),
@@ -740,6 +742,7 @@ fn mode_to_wire(mode: &CompositeMode) -> wire::composite::Mode {
             cache_defaults,
             value_defaults,
             pass_env,
+            project_defaults,
             sections,
         } => Mode::Dynamic(wire::Dynamic {
             parameter: parameter.clone(),
@@ -753,6 +756,8 @@ fn mode_to_wire(mode: &CompositeMode) -> wire::composite::Mode {
             convert_values: value_defaults.conversion.to_key(),
             python_values: value_defaults.python_values.clone(),
             pass_env: pass_env.as_ref().map(PassedVariables::to_wire),
+            base_dir: project_defaults.base_dir.clone(),
+            packages_file: project_defaults.packages_file.clone(),
         }),
         CompositeMode::Conditional {
             parameter,
@@ -838,6 +843,10 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
                 python_values: dynamic.python_values,
             },
             pass_env: dynamic.pass_env.map(PassedVariables::from_wire),
+            project_defaults: ProjectDefaults {
+                base_dir: dynamic.base_dir,
+                packages_file: dynamic.packages_file,
+            },
             executor: dynamic.executor.map(plugin_from_wire).transpose()?,
             secrets: {
                 let secrets = dynamic.secrets.map(secrets::from_wire).transpose()?;

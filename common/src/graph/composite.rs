@@ -6,8 +6,8 @@
 use std::borrow::Cow;
 
 use super::{
-    CacheDefaults, FailureAllowance, MapItems, PassedVariables, SecretSource, StepArgument,
-    ValueDefaults,
+    CacheDefaults, FailureAllowance, MapItems, PassedVariables, ProjectDefaults, SecretSource,
+    StepArgument, ValueDefaults,
 };
 use crate::ids::{Digest, SectionNo};
 use crate::plugin::Plugin;
@@ -55,6 +55,7 @@ pub enum CompositeMode {
         cache_defaults: CacheDefaults,
         value_defaults: ValueDefaults,
         pass_env: Option<PassedVariables>,
+        project_defaults: ProjectDefaults,
         sections: Vec<DynamicSection>,
     },
     /// One frame: the branch named like the value of `parameter`. The last branch is the default if

@@ -173,8 +173,10 @@ fn verify_mode(mode: &CompositeMode) -> Result<(), &'static str> {
             secrets: source,
             cache_defaults,
             pass_env,
+            project_defaults,
             ..
         } => {
+            verify_base_dir(&project_defaults.base_dir)?;
             if let Some(passed) = pass_env {
                 passed.verify()?;
             }
@@ -484,12 +486,21 @@ fn verify_argv(argv: &[String]) -> Result<(), &'static str> {
     }
 }
 
+fn verify_base_dir(base_dir: &str) -> Result<(), &'static str> {
+    if crate::project_path::is_directory(base_dir) {
+        Ok(())
+    } else {
+        Err("the base directory is outside the project")
+    }
+}
+
 fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str> {
     let TaskEnvironment {
         env,
         // `verify_pass_env` checks it, together with the secrets.
         pass_env: _,
         working_dir,
+        base_dir,
         container,
         python,
         executor: _,
@@ -516,6 +527,7 @@ fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str>
         return Err("the working directory is empty or contains a NUL character");
     }
 
+    verify_base_dir(base_dir)?;
     if container.as_ref().is_some_and(|image| !is_image(image)) {
         return Err("invalid container image name");
     }

@@ -21,6 +21,7 @@ mod parameter;
 mod pass_env;
 mod path;
 mod placement;
+mod project_defaults;
 mod rank;
 mod replay;
 mod required_level;
@@ -61,6 +62,7 @@ pub use placement::{
     SecretLocation, amount_of, is_label_value, is_resource_name, label_of, parse_bytes,
     parse_thousandths,
 };
+pub use project_defaults::ProjectDefaults;
 pub use replay::{Replay, ReplayMode};
 pub use required_level::TEST_LEVEL_MUTEX;
 pub use secret_masking::{DeclaredSecrets, propagate_between_tasks};

@@ -254,6 +254,7 @@ impl Task {
             python,
             working_dir,
             pass_env,
+            base_dir,
             // Placeholders differ between items, so the worker hashes a step's first `env`.
             env: _,
             // A task with either has no resident process.
@@ -278,7 +279,7 @@ impl Task {
             } = function;
             (path, interpreter, import_as, conversion).hash(hasher);
         }
-        (python, working_dir, pass_env, secrets).hash(hasher);
+        (python, working_dir, base_dir, pass_env, secrets).hash(hasher);
         (resources, amounts, self.is_traced()).hash(hasher);
     }
 }
@@ -398,6 +399,7 @@ fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut Field
         env,
         pass_env,
         working_dir,
+        base_dir,
         container,
         python,
         executor,
@@ -422,6 +424,9 @@ fn describe_environment<'t>(environment: &'t TaskEnvironment, fields: &mut Field
         describe_pass_env(passed, fields);
     }
     fields.set(Computation, "working_dir", json!(working_dir));
+    if !base_dir.is_empty() {
+        fields.set_hidden(Computation, "base_dir", json!(base_dir));
+    }
     fields.set(Input, "container", json!(container));
 
     if let Some(python) = python {
@@ -713,6 +718,9 @@ pub struct TaskEnvironment {
     pub pass_env: Option<PassedVariables>,
     /// The working directory, relative to that of the worker; None: the same.
     pub working_dir: Option<String>,
+    /// The directory in the project from which the pipeline was submitted; empty for its root. The
+    /// paths under `python` start there, and secret providers run there.
+    pub base_dir: String,
     /// The image of the container in which the process runs; None: it runs on the worker itself.
     pub container: Option<String>,
     /// The virtual environment for a Python function; None to use an existing interpreter.
@@ -738,7 +746,7 @@ pub struct PythonEnvironment {
     pub version: String,
     /// pip requirement specifiers, such as `pandas==2.1`.
     pub packages: Vec<String>,
-    /// A requirements file, relative to the project; empty if there is none.
+    /// A requirements file or a PEP 723 script, relative to the base directory; empty if there is none.
     pub requirements: String,
     /// Likewise, a file that pins the versions of all packages.
     pub lockfile: String,

@@ -13,7 +13,7 @@ use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
 use dagmar_common::record::display;
 
 use crate::credential_files::has_credential_name;
-use crate::tree::{ContentReader, EntryKind, Existing, Tree, Unpacker};
+use crate::tree::{ContentReader, Entry, EntryKind, Existing, Tree, Unpacker};
 use crate::{BlobSource, hash, regular_file};
 
 /// The mtime of project files in a workspace (the year 2000), which shows that a step has not
@@ -128,6 +128,19 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
         error = error.with_detail(format!("{}: {size}", path.display()));
     }
     Err(error)
+}
+
+/// Creates the directory from which a run was submitted in a copy of its project. A snapshot lacks
+/// it if it has no files.
+pub fn create_base_dir(blobs: &dyn BlobSource, copy: &Path, base_dir: &str) -> Result<(), Error> {
+    if base_dir.is_empty() || copy.join(base_dir).is_dir() {
+        return Ok(());
+    }
+    let entry = Entry {
+        path: Path::new(base_dir).into(),
+        kind: EntryKind::EmptyDir,
+    };
+    Unpacker::new(blobs, Existing::ReplaceFiles).unpack(&Tree::new(vec![entry])?, copy)
 }
 
 fn describe_size(files: usize, bytes: u64) -> String {

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use dagmar_api::{Notices, RunService, new_request_id};
 use dagmar_common::context::{ImageDigests, RunContext};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, Graph};
+use dagmar_common::graph::{self, Graph, PythonEnvironment};
 use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::project_path;
 use dagmar_common::record::Submission;
 use dagmar_common::template::Template;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
@@ -17,7 +18,8 @@ use dagmar_integrations::sinks::mlflow_tracker;
 use crate::data_parameters::DataMode;
 use crate::python::PythonLoader;
 use crate::{
-    ProjectDir, code_snapshot, git, in_place_conflicts, in_place_snapshot, pass_env, run_names,
+    ProjectDir, code_snapshot, git, in_place_conflicts, in_place_snapshot, pass_env,
+    python_packages, run_names,
 };
 
 /// Builds submissions for one service. It decides what differs between a directory and a cluster,
@@ -92,8 +94,42 @@ impl<'a> SubmissionBuilder<'a> {
     }
 
     pub fn compile(&self, source: &PipelineSource) -> Result<CompiledPipeline, Diagnostics> {
-        let worker = self.service.local_worker();
-        source.compile_for(worker.map(|worker| worker.capacity(self.options.jobs)))
+        if let Some(worker) = self.service.local_worker() {
+            return source.compile_for(Some(worker.capacity(self.options.jobs)));
+        }
+
+        let file = source.recorded_file();
+        let mut pipeline = match python_packages::declaring_file(self.project.root(), &file) {
+            Some(packages) => self.compile_with_packages(source.clone(), packages)?,
+            None => source.compile()?,
+        };
+        let document = source.text.as_deref();
+        pipeline.context.client_python = document.and_then(python_packages::imported_by);
+        Ok(pipeline)
+    }
+
+    /// Makes a file of the project the default of `python`, and says so if a step uses it.
+    fn compile_with_packages(
+        &self,
+        mut source: PipelineSource,
+        file: &str,
+    ) -> Result<CompiledPipeline, Diagnostics> {
+        let defaults = &mut source.project.defaults;
+        let path = project_path::from_directory(&defaults.base_dir, file);
+        defaults.packages_file = Some(path.clone());
+        let pipeline = source.compile()?;
+
+        let python = Some(PythonEnvironment::from_packages_file(path));
+        let tasks = graph::decode(&pipeline.graph).unwrap_or_default().tasks;
+        if tasks.iter().any(|task| task.environment.python == python) {
+            self.notices
+                .info(format!("using the Python packages of {file}"));
+        } else if source.is_precompiled() {
+            self.notices.warn(format!(
+                "a compiled graph uses {file} only if its pipeline names it under `python`"
+            ));
+        }
+        Ok(pipeline)
     }
 
     /// Whether the pipeline goes to the engine that its configuration selects, such as Argo,

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::context::RunContext;
 use dagmar_common::graph::Graph;
+use dagmar_common::project_path;
 use dagmar_common::time::WallTime;
 use dagmar_storage::tree::{Entry, Tree};
 use dagmar_storage::{hash, regular_file};
@@ -18,7 +19,10 @@ use crate::git::Head;
 const CLOCK_TICK: i64 = 20_000;
 
 /// The files that the steps of a pipeline `put`. They are results, not code.
-pub struct DeclaredOutputs(Vec<PathPattern>);
+pub struct DeclaredOutputs {
+    base_dir: String,
+    patterns: Vec<PathPattern>,
+}
 
 impl DeclaredOutputs {
     pub fn of(graph: &Graph, context: &RunContext) -> Self {
@@ -32,15 +36,18 @@ impl DeclaredOutputs {
         let patterns = texts
             .into_iter()
             .filter_map(|text| PathPattern::new(text).ok());
-        DeclaredOutputs(
-            patterns
-                .filter(|pattern| !pattern.matches(&context.pipeline_file))
+        let pipeline_file = project_path::from_directory(&context.base_dir, &context.pipeline_file);
+        DeclaredOutputs {
+            base_dir: context.base_dir.clone(),
+            patterns: patterns
+                .filter(|pattern| !pattern.matches(&pipeline_file))
                 .collect(),
-        )
+        }
     }
 
     pub fn contains(&self, path: &Path) -> bool {
-        self.0.iter().any(|pattern| pattern.matches(path))
+        path.strip_prefix(&self.base_dir)
+            .is_ok_and(|path| self.patterns.iter().any(|pattern| pattern.matches(path)))
     }
 }
 
@@ -147,7 +154,10 @@ mod tests {
                 },
             )
         });
-        let outputs = DeclaredOutputs(vec![PathPattern::new("out").unwrap()]);
+        let outputs = DeclaredOutputs {
+            base_dir: String::new(),
+            patterns: vec![PathPattern::new("out").unwrap()],
+        };
         let tree = Tree::new(entries.into()).unwrap();
         let mut baseline = Baseline::new(dir.path(), tree, clock::wall(), "");
         fs::write(dir.path().join("out"), "2").unwrap();

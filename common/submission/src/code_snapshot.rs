@@ -66,10 +66,21 @@ impl CodeSnapshot {
             credentials,
             unreadable,
             index_error,
+            is_base_ignored,
             ..
         } = ProjectFiles::list(exclusions, checkout.as_ref(), Purpose::Upload);
         if let Some(error) = index_error {
             return Err(listing_error(&error));
+        }
+
+        // The record of a run must not be able to select ignored files for an upload.
+        if is_base_ignored && exclusions.base_dir != exclusions.project.subdirectory() {
+            let path = exclusions.project.path_to(&exclusions.base_dir);
+            let name = shell_quote(&path.to_string_lossy());
+            let message = format!("the run was submitted from {name}, which the project ignores");
+            return Err(Error::new(Code::BadProject, message).with_help(format!(
+                "cd {name}    then repeat the command to upload its files"
+            )));
         }
 
         // In a repository, an unreadable path is skipped, as git does. Elsewhere it is an error.
@@ -84,7 +95,8 @@ impl CodeSnapshot {
             files
                 .iter()
                 .map(|(path, metadata)| (&**path, metadata.len())),
-        )?;
+        )
+        .map_err(|error| suggest_own_project(error, exclusions.project))?;
         let mut paths = Vec::with_capacity(files.len());
         for (path, metadata) in files {
             // The notice must not name a directory whose tracked files are uploaded.
@@ -279,14 +291,16 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
         let dirs = module_path
             .into_iter()
             .flat_map(|(_, dirs)| dirs.split(':').map(Path::new));
-        let first = std::iter::once(Path::new(""))
-            .chain(dirs)
-            .find(|dir| contains_module(&project.root().join(dir), module));
+        let first = std::iter::once(Path::new("")).chain(dirs).find(|dir| {
+            contains_module(
+                &project.root().join(&task.environment.base_dir).join(dir),
+                module,
+            )
+        });
         if let Some(dir) = first.filter(|dir| dir.is_absolute()) {
             let dir = escape_invisible(&dir.to_string_lossy());
-            let message = format!(
-                "module `{module}` is in {dir}, but steps only get a copy of the current directory"
-            );
+            let message =
+                format!("module `{module}` is in {dir}, but steps only get a copy of the project");
             return Err(Error::new(Code::BadProject, message).with_help(format!(
                 "cd {}    then run the program there",
                 shell_quote(&dir)
@@ -294,6 +308,16 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+/// Adds advice to the error about a project that is too large, if the user is in a part of it.
+fn suggest_own_project(error: Error, project: &ProjectDir) -> Error {
+    if project.subdirectory().is_empty() {
+        return error;
+    }
+    error
+        .with_detail(format!("the project is {}", project.root().display()))
+        .with_help("mkdir .dagmar    makes the current directory a project of its own")
 }
 
 fn contains_module(dir: &Path, module: &str) -> bool {

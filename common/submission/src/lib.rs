@@ -27,6 +27,7 @@ pub mod pipeline_files;
 mod project_dir;
 mod project_files;
 pub mod python;
+pub mod python_packages;
 mod record_trust;
 mod reproduce;
 mod retry;

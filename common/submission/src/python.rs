@@ -11,6 +11,7 @@ use std::{fs, io};
 
 use dagmar_common::context::PythonPipeline;
 use dagmar_common::error::{Code, Error, describe_io_error};
+use dagmar_common::project_path;
 use dagmar_common::run_result;
 use dagmar_compiler::PipelineSource;
 use dagmar_storage::files;
@@ -153,10 +154,13 @@ fn request(source: &PipelineSource, pipeline: &PythonPipeline) -> Json {
         .inherited
         .iter()
         .filter(|(_, value)| run_result::is_pickle(value));
+    let project = &source.project;
+    let file = project_path::from_directory(&project.defaults.base_dir, &source.recorded_file());
     json!({
         "inherited": source.inherited.iter().map(|(name, _)| &**name).collect::<Json>(),
         "pickled": pickled.map(|(name, _)| &**name).collect::<Json>(),
-        "file": source.file.to_string_lossy(),
+        "directory": project.path_to_base().to_string_lossy(),
+        "file": file,
         "name": pipeline.name,
         "variables": source.recorded_variables,
         "module": pipeline.module,

@@ -9,6 +9,7 @@ use std::path::{Component, Path};
 use dagmar_api::RunService;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
+use dagmar_common::project_path;
 use dagmar_common::record::RunRecord;
 
 use crate::{ProjectDir, STATE_DIR};
@@ -83,9 +84,12 @@ impl<'a> Origin<'a> {
         let mut search_path = program
             .and_then(|program| program.search_path.as_deref())
             .unwrap_or_default()
-            .split(':');
+            .split(':')
+            .map(|directory| project_path::from_root(&context.base_dir, directory));
         if !is_project_file(root, &context.pipeline_file)
-            || !search_path.all(|directory| is_project_file(root, directory))
+            || !project_path::is_directory(&context.base_dir)
+            || !is_project_file(root, &context.base_dir)
+            || !search_path.all(|directory| is_project_file(root, &directory))
         {
             return Origin::Foreign(Foreign::OutsideProject);
         }

@@ -68,8 +68,9 @@ impl SubmissionBuilder<'_> {
                 }
                 let record = self.service.run_log(&summary.run_id)?.record;
                 let context = &record.context;
-                let has_file = file.is_some_and(|file| file.is_named_by(&record))
-                    || PipelineFile::of_run(root, &record, &self.origin(&record)?).is_some();
+                let has_file = file.is_some_and(|file| file.is_named_by(self.project, &record))
+                    || PipelineFile::of_run(self.project, &record, &self.origin(&record)?)
+                        .is_some();
                 if context.reproduction.is_none()
                     && (has_file || pipeline.is_some())
                     && (self.service.shares_working_tree() || context.project == project)

@@ -150,7 +150,7 @@ impl SubmissionBuilder<'_> {
                 return self.fall_back_to_original(&format!("{run} {reason}"), &help, options);
             }
             Foreign::Shared if record.context.project == git::project_name(root) => {
-                PipelineFile::of_run(root, record, origin)
+                PipelineFile::of_run(self.project, record, origin)
             }
             _ => None,
         };
@@ -176,7 +176,7 @@ impl SubmissionBuilder<'_> {
         let root = self.project.root();
         let help = name_a_file_help(run);
 
-        let file = match (&options.file, PipelineFile::of_own_run(root, own)) {
+        let file = match (&options.file, PipelineFile::of_own_run(self.project, own)) {
             (Some(file), _) => file.clone(),
             (None, _) if !is_in_project(root, own) => {
                 let reason = format!("{run} is from another project");

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::context::PythonPipeline;
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph::ProjectDefaults;
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES, name_after_prefix};
+use dagmar_common::project_path;
 use dagmar_common::record::RunRecord;
 use dagmar_common::value::Value;
-use dagmar_compiler::{ConfigurationSource, PipelineSource};
+use dagmar_compiler::{ConfigurationSource, PipelineSource, SourceProject};
 use serde_json::Value as Json;
 
 use crate::{Origin, OwnRecord, ProjectDir, SubmissionBuilder};
@@ -67,46 +69,50 @@ impl PipelineFile {
         })
     }
 
-    /// The file that a run was compiled from, if `root` has it. Somebody else's record cannot name
-    /// a file, so it gets only the default one, and no program, since loading executes that.
-    pub(crate) fn of_run(root: &Path, record: &RunRecord, origin: &Origin<'_>) -> Option<Self> {
+    /// The file that a run was compiled from, if the project has it. Somebody else's record cannot
+    /// name a file, so it gets only the default one, and no program, since loading executes that.
+    pub(crate) fn of_run(
+        project: &ProjectDir,
+        record: &RunRecord,
+        origin: &Origin<'_>,
+    ) -> Option<Self> {
         if let Some(own) = origin.own() {
-            return PipelineFile::of_own_run(root, own);
+            return PipelineFile::of_own_run(project, own);
         }
 
         let default = DEFAULT_PIPELINE_FILES
             .into_iter()
-            .find(|name| root.join(name).is_file())?;
+            .find(|name| project.working_dir().join(name).is_file())?;
         let file = PipelineFile::at(default);
         let is_program = PipelineFile::python(file.path()).is_some();
-        (!is_program && file.is_named_by(record)).then_some(file)
+        (!is_program && file.is_named_by(project, record)).then_some(file)
     }
 
-    pub(crate) fn of_own_run(root: &Path, run: OwnRecord<'_>) -> Option<Self> {
+    pub(crate) fn of_own_run(project: &ProjectDir, run: OwnRecord<'_>) -> Option<Self> {
         let context = run.context();
-        let exists =
-            context.pipeline_digest.is_some() && root.join(&context.pipeline_file).is_file();
+        let exists = context.pipeline_digest.is_some()
+            && project.root().join(&context.pipeline_file).is_file();
         let python = context.python_pipeline.clone();
         exists.then(|| PipelineFile {
             python,
-            ..PipelineFile::at(&context.pipeline_file)
+            ..PipelineFile::at(project.path_to(&context.pipeline_file))
         })
     }
 
     /// Whether a run was compiled from a file of this name.
-    pub(crate) fn is_named_by(&self, record: &RunRecord) -> bool {
-        self.has_path(&record.context.pipeline_file)
+    pub(crate) fn is_named_by(&self, project: &ProjectDir, record: &RunRecord) -> bool {
+        self.has_path(project, &record.context.pipeline_file)
     }
 
-    fn has_path(&self, recorded: &str) -> bool {
+    fn has_path(&self, project: &ProjectDir, recorded: &str) -> bool {
         let path = self.path.strip_prefix(".").unwrap_or(&self.path);
-        path == Path::new(recorded.trim_start_matches("./"))
+        path == project.path_to(recorded.trim_start_matches("./"))
     }
 
     /// If this is the program of a run, takes what the user has left open from that run.
-    fn or_recorded(mut self, run: OwnRecord<'_>) -> Self {
+    fn or_recorded(mut self, project: &ProjectDir, run: OwnRecord<'_>) -> Self {
         let context = run.context();
-        if self.has_path(&context.pipeline_file)
+        if self.has_path(project, &context.pipeline_file)
             && let (Some(own), Some(recorded)) = (&mut self.python, &context.python_pipeline)
             && (own.name.is_empty() || own.name == recorded.name)
         {
@@ -131,7 +137,25 @@ pub struct Overrides {
 
 /// A pipeline with the parameters and the configuration from `overrides` and the environment.
 pub fn pipeline(project: &ProjectDir, file: PipelineFile, overrides: Overrides) -> PipelineSource {
+    pipeline_in(project, project.subdirectory(), file, overrides)
+}
+
+/// Like [`pipeline`], as if it were submitted from `base_dir`.
+fn pipeline_in(
+    project: &ProjectDir,
+    base_dir: &str,
+    file: PipelineFile,
+    overrides: Overrides,
+) -> PipelineSource {
     PipelineSource {
+        project: SourceProject {
+            root: project.root().to_owned(),
+            subdirectory: project.subdirectory().to_owned(),
+            defaults: ProjectDefaults {
+                base_dir: base_dir.to_owned(),
+                packages_file: None,
+            },
+        },
         file: file.path,
         text: file.text,
         python: file.python,
@@ -141,7 +165,7 @@ pub fn pipeline(project: &ProjectDir, file: PipelineFile, overrides: Overrides) 
         arguments: overrides.parameters,
         environment: environment(),
         read_variable: Some(|name| std::env::var_os(name)),
-        configuration: configuration(project, overrides.configuration_file.as_deref()),
+        configuration: configuration_in(project, base_dir, overrides.configuration_file.as_deref()),
         ..PipelineSource::default()
     }
 }
@@ -155,7 +179,7 @@ impl SubmissionBuilder<'_> {
     ) -> Result<PipelineSource, Error> {
         let run = &record.run_id;
         let origin = self.origin(record)?;
-        if let Some(file) = PipelineFile::of_run(self.project.root(), record, &origin) {
+        if let Some(file) = PipelineFile::of_run(self.project, record, &origin) {
             return self.pipeline_like(record, &origin, file, overrides);
         }
 
@@ -181,10 +205,17 @@ impl SubmissionBuilder<'_> {
 
     /// If `file` is the program of the caller's own run, selects the same pipeline in it.
     pub fn file_like(&self, record: &RunRecord, file: PipelineFile) -> Result<PipelineFile, Error> {
-        Ok(match self.origin(record)? {
-            Origin::Own(own) => file.or_recorded(own),
-            Origin::Foreign(_) => file,
-        })
+        let Origin::Own(own) = self.origin(record)? else {
+            return Ok(file);
+        };
+        let mut file = file.or_recorded(self.project, own);
+        if record.context.base_dir != self.project.subdirectory()
+            && let Some(python) = &mut file.python
+        {
+            // It was relative to the directory of that run.
+            python.search_path = None;
+        }
+        Ok(file)
     }
 
     /// The pipeline in `file`. What the caller has left open comes from the caller's own run.
@@ -201,18 +232,19 @@ impl SubmissionBuilder<'_> {
         let recorded = &record.context.configuration_file;
         let lacks_configuration = overrides.configuration_file.is_none() && !recorded.is_empty();
         if let Some(own) = origin.own() {
-            file = file.or_recorded(own);
+            file = file.or_recorded(self.project, own);
             if lacks_configuration && own.may_read_configuration() {
-                overrides.configuration_file = Some(recorded.into());
+                overrides.configuration_file = Some(self.project.path_to(recorded));
             }
         }
 
-        let source = pipeline(self.project, file, overrides);
+        let base_dir = self.base_dir_like(origin, &file)?;
+        let source = pipeline_in(self.project, &base_dir, file, overrides);
         let is_used = source
             .configuration
             .files
             .iter()
-            .any(|file| file == Path::new(recorded));
+            .any(|file| *file == self.project.path_to(recorded));
         if lacks_configuration && !is_used && setting("CONFIGURATION_FILE").is_none() {
             let run = &record.run_id;
             let message = format!("{run} used a configuration that is read only if you name it");
@@ -221,6 +253,24 @@ impl SubmissionBuilder<'_> {
                 .with_help("--config FILE    with that file or another one"));
         }
         Ok(source)
+    }
+
+    /// The caller's own run keeps its directory. A program that sends its pipeline has resolved
+    /// its paths from the current one.
+    fn base_dir_like(&self, origin: &Origin<'_>, file: &PipelineFile) -> Result<String, Error> {
+        let (Some(own), None) = (origin.own(), &file.text) else {
+            return Ok(self.project.subdirectory().to_owned());
+        };
+        let base_dir = &own.context().base_dir;
+        if self.project.root().join(base_dir).is_dir() {
+            return Ok(base_dir.clone());
+        }
+        let message = format!(
+            "the run was submitted from {}, which is not in this project",
+            sanitize(base_dir)
+        );
+        Err(Error::new(Code::BadProject, message)
+            .with_help("restore that directory, or start a new run with `dagmar run FILE`"))
     }
 
     pub(crate) fn origin<'r>(&self, record: &'r RunRecord) -> Result<Origin<'r>, Error> {
@@ -261,12 +311,21 @@ pub fn inherit_parameters(
 /// Finds the configuration files of a run: `file` or the one that the environment names, otherwise
 /// one with a default name.
 pub fn configuration(project: &ProjectDir, file: Option<&Path>) -> ConfigurationSource {
+    configuration_in(project, project.subdirectory(), file)
+}
+
+fn configuration_in(
+    project: &ProjectDir,
+    base_dir: &str,
+    file: Option<&Path>,
+) -> ConfigurationSource {
     let file = file
         .map(Path::to_owned)
         .or_else(|| setting("CONFIGURATION_FILE").map(Into::into));
     let [default, fallback] = DEFAULT_CONFIGURATION_FILES.map(|name| {
-        let exists = project.root().join(name).is_file();
-        exists.then(|| PathBuf::from(name))
+        let name = project_path::from_root(base_dir, name);
+        let exists = project.root().join(&name).is_file();
+        exists.then(|| project.path_to(&name))
     });
     let mut files: Vec<PathBuf> = file.or(default).into_iter().chain(fallback).collect();
     files.dedup();

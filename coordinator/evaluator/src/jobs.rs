@@ -6,7 +6,8 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{
-    self, CacheDefaults, Graph, ParameterKind, PassedVariables, SecretSource, ValueDefaults,
+    self, CacheDefaults, Graph, ParameterKind, PassedVariables, ProjectDefaults, SecretSource,
+    ValueDefaults,
 };
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value::{self, ReadText, ValueBudget};
@@ -22,8 +23,8 @@ use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 use dagmar_common::{data, json_list};
 use dagmar_compiler::{
-    ConditionBindings, ConditionEvaluator, Diagnostics, ParameterSources, Severity, UsedParameters,
-    check_conditions, compile, compile_section, initial_values,
+    ConditionBindings, ConditionEvaluator, Diagnostics, ParameterSources, SectionDefaults,
+    Severity, UsedParameters, check_conditions, compile, compile_section, initial_values,
 };
 use dagmar_diagram::Diagram;
 use dagmar_storage::{BlobSource, StoredItems};
@@ -185,6 +186,7 @@ pub struct CompileSection {
     pub cache_defaults: CacheDefaults,
     pub value_defaults: ValueDefaults,
     pub pass_env: Option<PassedVariables>,
+    pub project_defaults: ProjectDefaults,
 }
 
 impl Job for CompileSection {
@@ -201,12 +203,15 @@ impl Job for CompileSection {
         let value = ValueBudget::new(PIPELINE_FILE_BYTES_MAX).resolve(&self.value, &read)?;
         let graph = compile_section(
             &value,
-            self.secrets.clone(),
-            self.data_folder.clone(),
-            self.executor.clone(),
-            self.cache_defaults.clone(),
-            self.value_defaults.clone(),
-            self.pass_env.clone(),
+            SectionDefaults {
+                secrets: self.secrets.clone(),
+                data_folder: self.data_folder.clone(),
+                executor: self.executor.clone(),
+                cache_defaults: self.cache_defaults.clone(),
+                value_defaults: self.value_defaults.clone(),
+                pass_env: self.pass_env.clone(),
+                project_defaults: self.project_defaults.clone(),
+            },
         )
         .map_err(|error| invalid(&error.to_string()))?;
         Ok(graph::encode(&graph))

@@ -27,6 +27,7 @@ pub mod metrics;
 pub mod overview;
 mod paging;
 mod path_owner;
+pub mod python_mismatch;
 mod recorded_inputs;
 pub mod recorded_run;
 pub mod remove;

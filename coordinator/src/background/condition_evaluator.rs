@@ -356,6 +356,7 @@ fn evaluate_batch(
             cache_defaults,
             value_defaults,
             pass_env,
+            project_defaults,
         } => {
             let job = CompileSection {
                 value: value.clone(),
@@ -365,6 +366,7 @@ fn evaluate_batch(
                 cache_defaults: cache_defaults.clone(),
                 value_defaults: value_defaults.clone(),
                 pass_env: pass_env.clone(),
+                project_defaults: project_defaults.clone(),
             };
             let graph = evaluator.run(&job, blobs);
             graph.map(|graph| vec![NodeDecision::Section(Payload::Inline(graph))])
@@ -492,6 +494,7 @@ mod tests {
             cache_defaults: Default::default(),
             value_defaults: Default::default(),
             pass_env: None,
+            project_defaults: Default::default(),
         };
         [
             condition("params.large == 1"),

@@ -84,7 +84,7 @@ impl Cluster {
 }
 
 impl Pipeline {
-    /// Runs the pipeline on a cluster with a snapshot of the working directory, and blocks until it
+    /// Runs the pipeline on a cluster with a snapshot of the current project, and blocks until it
     /// ends. Warnings and failed steps are reported on stderr.
     pub fn run_on(&self, cluster: &Cluster) -> Result<Run, Error> {
         let service = &cluster.client;

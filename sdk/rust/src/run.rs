@@ -43,12 +43,13 @@ impl Pipeline {
         let pipeline = PipelineSource {
             is_graph_only: true,
             read_variable: None,
+            project: Default::default(),
             ..self.source(&project)
         }
         .compile()?;
         cluster::stderr().info(pipeline.warnings.render(false));
         Ok(files::replace(
-            &project.root().join(file),
+            &project.working_dir().join(file),
             &graph_file::seal(&pipeline.graph),
         )?)
     }

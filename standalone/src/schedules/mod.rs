@@ -18,6 +18,7 @@ use dagmar_client::contexts::configuration_home;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Parameter, PassedVariables};
 use dagmar_common::ids::Digest;
+use dagmar_common::project_path;
 use dagmar_common::record::RunSummary;
 use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::schedule::Schedule;
@@ -144,9 +145,10 @@ pub fn install(
         .python_pipeline
         .as_ref()
         .map(|python| format!(":{}", python.name));
+    let file = project_path::from_directory(&context.base_dir, &context.pipeline_file);
     let local = LocalSchedule {
         directory: directory.to_owned(),
-        file: format!("{}{}", context.pipeline_file, suffix.unwrap_or_default()).into(),
+        file: format!("{file}{}", suffix.unwrap_or_default()).into(),
         pipeline: context.pipeline().to_owned(),
         cron: schedule.cron.as_str().to_owned(),
         time_zone: schedule.time_zone.clone(),
@@ -295,7 +297,7 @@ impl LocalSchedule {
     /// The latest scheduled run; None if there is none or the directory is unreadable.
     fn last_run(&self) -> Option<RunSummary> {
         let state = self.environment.get("DAGMAR_DIR");
-        let directory = ProjectDir::new(&self.directory, state.map(String::as_str));
+        let directory = ProjectDir::containing(&self.directory, state.map(String::as_str));
         let project = Project::open(directory).ok()?;
         let tag = TAG.to_owned();
         let pipeline = self.pipeline.clone();

@@ -12,3 +12,4 @@ pub mod shell;
 pub mod single_step;
 pub mod snapshots;
 pub mod status_messages;
+pub mod subdirectories;

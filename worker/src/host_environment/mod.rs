@@ -13,7 +13,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::graph::{Function, Task, TaskCommand};
-use dagmar_common::host_environment::{HostEnvironment, PythonInstallation};
+use dagmar_common::host_environment::{HostEnvironment, PythonInstallation, parse_package_entry};
 use serde::{Deserialize, Serialize};
 
 use self::interpreter::Interpreter;
@@ -171,7 +171,7 @@ fn read_report(file: &Path) -> Option<HostEnvironment> {
     let packages = entries
         .iter()
         .rev()
-        .filter_map(|entry| python_packages::parse_entry(entry))
+        .filter_map(|entry| parse_package_entry(entry))
         .collect();
     let python = PythonInstallation {
         version,

@@ -320,7 +320,12 @@ impl Workspaces {
         path: &Path,
     ) -> Result<Option<Box<ProjectCopy>>, Error> {
         let copy = match start.code_snapshot {
-            Some(code) => Some(Box::new(self.copy_to(code, path)?)),
+            Some(code) => {
+                let copy = self.copy_to(code, path)?;
+                let base_dir = &start.task.environment.base_dir;
+                code_snapshot::create_base_dir(self.store()?, path, base_dir)?;
+                Some(Box::new(copy))
+            }
             None => {
                 fs::create_dir_all(path).map_err(|error| Error::storage("make", path, &error))?;
                 None

@@ -12,6 +12,7 @@ use std::{fs, io};
 
 use dagmar_common::graph::{Notebook, ParameterKind, PythonFunction, ReturnKind, Task};
 use dagmar_common::ids::Digest;
+use dagmar_common::project_path;
 use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_supervisor::packed::PackedStrings;
 
@@ -42,6 +43,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "authoring/options.py",
     "authoring/parameters.py",
     "authoring/pipelines.py",
+    "authoring/project.py",
     "authoring/reference_checks.py",
     "authoring/references.py",
     "authoring/scripts.py",
@@ -61,6 +63,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "client/deployments.py",
     "client/displays.py",
     "client/events.py",
+    "client/imports.py",
     "client/inline.py",
     "client/launch.py",
     "client/load.py",
@@ -361,7 +364,10 @@ impl PythonSdk {
         environment: Option<&VirtualEnvironment>,
     ) -> PathBuf {
         if let Some(configured) = configured {
-            let path = directory.join(configured);
+            let path = directory.join(project_path::from_root(
+                &task.environment.base_dir,
+                configured,
+            ));
             return match in_virtual_env(&path) {
                 Some(python) => python,
                 None if configured.contains('/') => path,

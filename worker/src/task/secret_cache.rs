@@ -20,6 +20,7 @@ use super::secret_grants::HostSecrets;
 use super::secrets::TaskSecrets;
 use crate::limits::{CACHED_SECRETS_BYTES_MAX, MASKS_BYTES_MAX};
 use crate::run_as;
+use crate::task::location::base_directory;
 
 pub const SECRET_FAILURES: &str = "dagmar_worker_secret_failures_total";
 
@@ -53,6 +54,7 @@ enum SecretCacheKey {
     /// A copy of a project, and the paths and hashes of the artifacts in it.
     Workspace {
         code: Digest,
+        base_dir: String,
         artifacts: Vec<(String, Digest)>,
     },
 }
@@ -144,6 +146,7 @@ impl SecretCacheKey {
             .map(|file| (format!("{working_dir}/{}", file.path()), file.hash()));
         SecretCacheKey::Workspace {
             code,
+            base_dir: start.task.environment.base_dir.clone(),
             artifacts: artifacts.collect(),
         }
     }
@@ -179,7 +182,7 @@ impl SecretCache {
             command
                 .env_clear()
                 .envs(variables.iter().cloned())
-                .current_dir(directory);
+                .current_dir(base_directory(task, directory));
             command
         };
         for (source, names) in self.to_fetch(task) {

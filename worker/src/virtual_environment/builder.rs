@@ -13,6 +13,7 @@ use dagmar_supervisor::variables::apply_deferred;
 use rustix::fs::{FlockOperation, flock};
 
 use super::lockfile::LockFormat;
+use super::script::{SDK_PACKAGE, Script};
 use super::{HASHES_FILE, VERSION_FILE, VIRTUAL_ENV, VirtualEnvironment, integrity};
 use crate::python_packages::site_dirs;
 use crate::remove_dir::remove_all;
@@ -25,6 +26,13 @@ const BUILD_FAILED_EXIT_CODE: u8 = 125;
 const PROJECT_LINK_FILE: &str = "_dagmar_project.py";
 const PROJECT_LINK_SOURCE: &str = include_str!("project_link.py");
 
+/// Fails unless the interpreter satisfies the specifier in its argument. uv checks that itself.
+const CHECK_VERSION: &str = "import platform, sys
+from pip._vendor.packaging.specifiers import SpecifierSet
+version = platform.python_version()
+if not SpecifierSet(sys.argv[1]).contains(version, prereleases=True):
+    sys.exit(f'the script needs Python {sys.argv[1]}, not {version}; install it, or install uv')";
+
 #[derive(Debug, thiserror::Error)]
 enum BuildError {
     #[error("invalid environment specification: {0}")]
@@ -33,7 +41,8 @@ enum BuildError {
     Io { dir: PathBuf, error: io::Error },
     #[error(
         "installing from {} needs uv, which is not in PATH; install it on this host, or write a \
-         requirements file with `uv export` and use that as `lockfile`",
+         requirements file with `uv export` and use that as `lockfile`, or set `python: false` \
+         to use the packages of this host",
         .lockfile.file_name().unwrap_or_default().display()
     )]
     NeedsUv { lockfile: PathBuf },
@@ -58,8 +67,7 @@ impl VirtualEnvironment {
             return Ok(());
         }
         let has_uv = run_as::command("uv").arg("--version").output().is_ok();
-        if let Some(file) = &self.file
-            && self.format.is_some()
+        if let Some(file) = self.file_that_needs_uv()
             && !has_uv
         {
             return Err(BuildError::NeedsUv {
@@ -77,6 +85,14 @@ impl VirtualEnvironment {
         builder.copy_local_packages()?;
         builder.link_project()?;
         builder.finish().map_err(|error| self.io_error(error))
+    }
+
+    fn file_that_needs_uv(&self) -> Option<&PathBuf> {
+        match &self.script {
+            Some(script) if script.needs_uv() => Some(&script.path),
+            _ if self.format.is_some() => self.file.as_ref(),
+            _ => None,
+        }
     }
 
     fn lock(&self) -> io::Result<File> {
@@ -124,7 +140,20 @@ impl Builder<'_> {
             }
             eprintln!("dagmar: Python {pinned} is unavailable; using another version");
         }
-        self.create_with(version)
+        match &self.environment.script {
+            Some(script) if version.is_empty() => self.create_for(script),
+            _ => self.create_with(version),
+        }
+    }
+
+    fn create_for(&self, script: &Script) -> Result<(), BuildError> {
+        if self.has_uv || script.requires_python.is_empty() {
+            return self.create_with(&script.requires_python);
+        }
+        self.create_with("")?;
+        let mut python = run_as::command(self.environment.interpreter());
+        python.args(["-I", "-c", CHECK_VERSION, &script.requires_python]);
+        run("find a suitable Python", &mut python)
     }
 
     fn create_with(&self, version: &str) -> Result<(), BuildError> {
@@ -161,7 +190,12 @@ impl Builder<'_> {
         if let Some(project) = self.uv_project() {
             return self.sync(project);
         }
-        if environment.file.is_none() && environment.packages.is_empty() {
+        let packages = match &environment.script {
+            Some(script) if script.needs_uv() => return self.sync_script(script),
+            Some(script) => &script.dependencies,
+            None => &environment.packages,
+        };
+        if environment.file.is_none() && packages.is_empty() {
             return Ok(());
         }
 
@@ -170,7 +204,7 @@ impl Builder<'_> {
         if omits_dependencies {
             pip.arg("--no-deps");
         }
-        pip.args(&environment.packages);
+        pip.args(packages);
         if let Some(file) = &environment.file {
             pip.arg("-r").arg(file);
         }
@@ -206,6 +240,18 @@ impl Builder<'_> {
         } else {
             Err(BuildError::StaleUvLock)
         }
+    }
+
+    fn sync_script(&self, script: &Script) -> Result<(), BuildError> {
+        let environment = self.environment;
+        let mut sync = self.uv_command(&environment.base, &["sync", "--active", "--no-editable"]);
+        sync.env(VIRTUAL_ENV, &environment.dir);
+        sync.args(["--no-install-package", SDK_PACKAGE]);
+        sync.arg("--script").arg(&script.path);
+        if script.is_locked {
+            sync.arg("--locked");
+        }
+        run("install the packages", &mut sync)
     }
 
     fn uv_command(&self, project: &Path, arguments: &[&str]) -> Command {
@@ -266,7 +312,7 @@ impl Builder<'_> {
         } else {
             pip.args(["-m", "pip", "install", "--disable-pip-version-check"])
         };
-        pip.current_dir(&self.environment.project);
+        pip.current_dir(&self.environment.base);
         pip
     }
 

@@ -36,8 +36,8 @@ pub enum PackageLink {
 
 impl LocalPackage {
     /// The package of one line of requirements; None if the line names no path. No environment may
-    /// point into a `project` that `is_copy`, because the copy is removed with its step.
-    pub fn from_requirement(line: &str, project: &Path, is_copy: bool) -> Option<LocalPackage> {
+    /// point into the `copy` of a project, which is removed with its step.
+    pub fn from_requirement(line: &str, base: &Path, copy: Option<&Path>) -> Option<LocalPackage> {
         let line = line
             .split(['#', ';'])
             .next()?
@@ -57,9 +57,9 @@ impl LocalPackage {
             .trim_matches([' ', '=', '"', '\'', '\\'])
             .trim_start_matches("file://")
             .trim_start_matches("file:");
-        let path = project.join(name);
+        let path = base.join(name);
         let is_path = (editable.is_some() || name.contains(['.', '/'])) && path.exists();
-        let is_linked = editable.is_some() && !(is_copy && path.starts_with(project));
+        let is_linked = editable.is_some() && !copy.is_some_and(|copy| path.starts_with(copy));
         is_path.then_some(LocalPackage {
             path,
             link: is_linked.then_some(PackageLink::Absolute),

@@ -16,7 +16,8 @@ use std::hash::BuildHasher;
 
 use dagmar_common::graph::{
     Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
-    Section, SectionBuilder, StepDescription, Task, ValueDefaults, propagate_between_tasks,
+    ProjectDefaults, Section, SectionBuilder, StepDescription, Task, ValueDefaults,
+    propagate_between_tasks,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 use references::StepReferences;
@@ -303,6 +304,7 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
             secrets,
             executor,
             cache_defaults,
+            packages_file,
             conversion,
         } => {
             let sections = Vec::new();
@@ -313,6 +315,10 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
                 secrets,
                 executor,
                 cache_defaults,
+                project_defaults: ProjectDefaults {
+                    base_dir: String::new(),
+                    packages_file,
+                },
                 value_defaults: ValueDefaults {
                     conversion,
                     python_values: Vec::new(),

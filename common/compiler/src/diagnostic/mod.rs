@@ -192,6 +192,8 @@ pub(crate) struct Report<'a> {
     pub inherited_variables: Option<PassedVariables>,
     /// Where `pass_env` first lists each name.
     pub passed_names: BTreeMap<String, SourceSpan>,
+    /// The file with the packages of the tasks that select no Python.
+    pub packages_file: Option<String>,
     /// The remaining budget of steps.
     pub step_budget: usize,
     /// The lines of the program that generated the text.
@@ -222,6 +224,7 @@ impl<'a> Report<'a> {
             value_defaults: ValueDefaults::default(),
             inherited_variables: None,
             passed_names: BTreeMap::new(),
+            packages_file: None,
             step_budget: PIPELINE_STEPS_MAX,
             origins: Origins::default(),
             nested: Diagnostics::default(),

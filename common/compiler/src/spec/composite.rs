@@ -158,6 +158,7 @@ impl<'t> CompositeReader<'_, 't> {
                 secrets,
                 executor,
                 cache_defaults,
+                packages_file: report.packages_file.clone(),
                 conversion: self.defaults.conversion,
             };
             return Some((mode, Vec::new()));

@@ -1,8 +1,8 @@
 //! Task settings that steps inherit from their file: `env`, `shell`, `python`, `cache` and others.
 
 use dagmar_common::graph::{
-    CacheDefaults, PythonFunction, SecretSource, Shell, TaskEnvironment, ValueConversion,
-    is_env_name, is_image,
+    CacheDefaults, PythonEnvironment, PythonFunction, SecretSource, Shell, TaskEnvironment,
+    ValueConversion, is_env_name, is_image,
 };
 use dagmar_common::limits::{ENV_BYTES_MAX, WARM_MODULES_MAX};
 use dagmar_common::time::Span;
@@ -61,6 +61,17 @@ impl Defaults<'_> {
             time_limit,
             ..self.clone()
         }
+    }
+
+    /// Returns these defaults with the packages that the project declares. A file that selects its
+    /// own Python turns them off, also for the files and the sections that it runs.
+    pub fn with_project_packages(mut self, file: &Fields<'_>, report: &mut Report<'_>) -> Self {
+        if file.get("python").is_some() {
+            report.packages_file = None;
+        }
+        let packages_file = report.packages_file.clone();
+        self.environment.python = packages_file.map(PythonEnvironment::from_packages_file);
+        self
     }
 
     /// Returns these defaults overridden by the keys of a step or a file.

@@ -43,11 +43,13 @@ pub(super) fn read(
     let Function::Process(command) = function else {
         return ImplicitRequests::default();
     };
-    if report.files.is_none() {
+    let Some(files) = &report.files else {
         return ImplicitRequests::default();
-    }
+    };
 
-    let working_dir = Path::new(environment.working_dir.as_deref().unwrap_or_default());
+    let working_dir = &files
+        .base
+        .join(environment.working_dir.as_deref().unwrap_or_default());
     let python_path = environment
         .env
         .iter()
@@ -331,7 +333,7 @@ mod tests {
         };
         let source = Source::new("p.yaml", "");
         let mut report = Report::new(&source);
-        report.files = Some(FileStack::of("p.yaml"));
+        report.files = Some(FileStack::of("p.yaml", PathBuf::new()));
         let function = Function::Process(TaskCommand::Notebook(notebook));
         let requests = read(&function, &defaults, &mut report);
         assert_eq!(requests.secrets.into_iter().collect::<Vec<_>>(), ["A", "B"]);

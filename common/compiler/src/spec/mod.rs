@@ -159,6 +159,7 @@ pub(crate) enum ModeSpec<'t> {
         executor: Option<Plugin>,
         secrets: SecretSource,
         cache_defaults: CacheDefaults,
+        packages_file: Option<String>,
         conversion: ValueConversion,
     },
     Conditional {

@@ -140,6 +140,7 @@ fn read_pipeline<'t>(
         caching,
         ..defaults
     }
+    .with_project_packages(fields, report)
     .with_overrides(fields, report);
     let root = read_section(span, fields, &defaults, report)?;
     Some(PipelineSpec {

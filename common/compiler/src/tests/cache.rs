@@ -7,7 +7,7 @@ use dagmar_common::time::Span;
 use dagmar_common::value::Value;
 
 use super::{graph, messages};
-use crate::{PipelineSource, compile_file, compile_section};
+use crate::{PipelineSource, SectionDefaults, compile_file, compile_section};
 
 /// Such as `a:cache b:trace c:-`.
 fn modes(graph: &Graph) -> String {
@@ -87,12 +87,10 @@ fn nested_files_and_generated_sections_inherit_the_settings() {
 
     let section = compile_section(
         &Value::text(steps),
-        Default::default(),
-        None,
-        None,
-        cache_defaults.clone(),
-        Default::default(),
-        None,
+        SectionDefaults {
+            cache_defaults: cache_defaults.clone(),
+            ..SectionDefaults::default()
+        },
     );
     assert_eq!(modes(&section.unwrap()), "a:cache b:-");
 }

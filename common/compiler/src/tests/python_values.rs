@@ -6,7 +6,7 @@ use dagmar_common::graph::{
 use dagmar_common::value::Value;
 
 use super::graph;
-use crate::compile_section;
+use crate::{SectionDefaults, compile_section};
 
 /// Compiles a pipeline in which `PY` stands for the keys of a function.
 fn compile(text: &str) -> Graph {
@@ -111,12 +111,12 @@ fn generated_sections_inherit_the_conversion_and_the_origins() {
         let (secrets, caching) = Default::default();
         compile_section(
             &text,
-            secrets,
-            None,
-            None,
-            caching,
-            value_defaults.clone(),
-            None,
+            SectionDefaults {
+                secrets,
+                cache_defaults: caching,
+                value_defaults: value_defaults.clone(),
+                ..SectionDefaults::default()
+            },
         )
         .unwrap()
     };

@@ -463,6 +463,7 @@ fn write_environment<W: Write>(
         env,
         pass_env: _,
         working_dir,
+        base_dir: _,
         container,
         python,
         executor,

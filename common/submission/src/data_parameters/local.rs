@@ -53,7 +53,7 @@ impl LocalInput {
         kind: ParameterKind,
         given: &str,
     ) -> Result<Self, Error> {
-        let location = project.root().join(given);
+        let location = project.working_dir().join(given);
         let given = sanitize(given);
         let path = location
             .canonicalize()
@@ -66,7 +66,7 @@ impl LocalInput {
                     Error::new(Code::NotFound, format!("`{given}` does not exist"))
                         .with_detail(format!(
                             "relative paths start at {}",
-                            display_path(project.root())
+                            display_path(&project.working_dir())
                         ))
                         .with_help(format!("-p {}=PATH", sanitize(parameter)))
                 }

@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::context::RunContext;
 use dagmar_common::data::{DataRef, FileContent, display_path, is_plain_path};
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::ParameterKind;
+use dagmar_common::graph::{Parameter, ParameterKind, decode_parameters};
 use dagmar_common::markers::{Marker, replace_markers};
+use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, GivenData};
 use dagmar_storage::bucket;
 use dagmar_storage::tree::{BlobSink, StoredTree, Tree};
@@ -57,6 +59,11 @@ impl SubmissionBuilder<'_> {
         mode: DataMode,
     ) -> Result<(), Error> {
         let given_data = std::mem::take(&mut pipeline.given_data);
+        let declared = decode_parameters(&pipeline.graph).unwrap_or_default();
+        let base = self.project.at(&pipeline.context.base_dir);
+        let mut in_base = self.clone();
+        in_base.project = &base;
+
         // All inputs are listed first, so that no upload precedes an error about a path.
         let mut listed = Vec::new();
         for (name, value) in &mut pipeline.parameters {
@@ -67,13 +74,17 @@ impl SubmissionBuilder<'_> {
             let Some(markers) = given_data.iter().find(is_given).map(GivenData::markers) else {
                 continue;
             };
-            let inputs = self.list(name, markers).map_err(in_parameter(name))?;
-            self.record_paths(name, markers, &mut pipeline.context.data_paths);
-            listed.push((name, markers, inputs, value));
+
+            // A retry from another directory reads the same defaults as its run.
+            let is_default = is_default(name, value, &declared, &pipeline.context);
+            let builder = if is_default { &in_base } else { self };
+            let inputs = builder.list(name, markers).map_err(in_parameter(name))?;
+            builder.record_paths(name, markers, &mut pipeline.context.data_paths);
+            listed.push((builder, name, markers, inputs, value));
         }
 
-        for (name, markers, inputs, value) in listed {
-            let mut references = self
+        for (builder, name, markers, inputs, value) in listed {
+            let mut references = builder
                 .store(name, markers, inputs, mode)
                 .map_err(in_parameter(name))?
                 .into_iter();
@@ -175,6 +186,15 @@ impl SubmissionBuilder<'_> {
     }
 }
 
+fn is_default(name: &str, value: &Value, declared: &[Parameter], context: &RunContext) -> bool {
+    let is_explicit = context
+        .explicit_parameters
+        .iter()
+        .any(|other| other == name);
+    let parameter = declared.iter().find(|parameter| parameter.name == name);
+    !is_explicit && parameter.is_some_and(|parameter| parameter.default.as_ref() == Some(value))
+}
+
 fn skipped_upload() -> Error {
     Error::new(Code::Internal, "the service skipped an upload")
 }
@@ -205,7 +225,7 @@ fn reference_name(project: &ProjectDir, location: &str) -> Option<PathBuf> {
         name.to_owned()
     } else {
         project
-            .root()
+            .working_dir()
             .join(location)
             .canonicalize()
             .ok()?
@@ -217,13 +237,14 @@ fn reference_name(project: &ProjectDir, location: &str) -> Option<PathBuf> {
 
 /// The path within the project of an input that its code snapshots leave out.
 pub(crate) fn data_path(project: &ProjectDir, location: &str) -> Option<String> {
-    let path = project.root().join(location).canonicalize().ok()?;
+    let path = project.working_dir().join(location).canonicalize().ok()?;
     let metadata = path.metadata().ok()?;
     let inside = path
         .strip_prefix(project.root().canonicalize().ok()?)
         .ok()?;
     let is_data = metadata.is_dir() || metadata.len() > PROJECT_FILE_BYTES_MAX;
-    (is_data && is_plain_path(inside)).then(|| display_path(inside))
+    let has_code = Path::new(project.subdirectory()).starts_with(inside);
+    (is_data && !has_code && is_plain_path(inside)).then(|| display_path(inside))
 }
 
 #[cfg(test)]

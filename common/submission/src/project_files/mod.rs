@@ -67,6 +67,8 @@ pub struct ProjectFiles {
     pub unreadable: Vec<(PathBuf, io::Error)>,
     /// Why it is not certain which files of an upload are tracked.
     pub index_error: Option<git2::Error>,
+    /// Whether the directory of the run is listed although the project ignores it.
+    pub is_base_ignored: bool,
     /// If set, `files` has only the tracked files, or none if not even those fit.
     pub exceeded: Option<Exceeded>,
 }
@@ -156,7 +158,22 @@ impl<'a> Lister<'a> {
 
         let tracked = self.found.files.len();
         self.add_untracked(base, checkout)
+            .inspect_err(|_| self.found.files.truncate(tracked))?;
+        self.add_ignored_base()
             .inspect_err(|_| self.found.files.truncate(tracked))
+    }
+
+    /// A run from an ignored directory needs its files, so they are listed like a project outside git.
+    fn add_ignored_base(&mut self) -> Result<(), Exceeded> {
+        let base = Path::new(&self.exclusions.base_dir);
+        if !base
+            .ancestors()
+            .any(|above| self.found.excluded.contains(above))
+        {
+            return Ok(());
+        }
+        self.found.is_base_ignored = true;
+        self.add_untracked(base, None)
     }
 
     fn add_tracked(&mut self, base: &Path, checkout: &Checkout) -> Result<(), Exceeded> {
@@ -298,6 +315,9 @@ impl<'a> Lister<'a> {
             return Verdict::Skip;
         }
 
+        if kind.is_file() && self.exclusions.uv_files.contains(path) {
+            return Verdict::Include;
+        }
         if scope.ignores(&location, kind)
             || self.exclusions.is_private(&location)
             || (is_dir && is_ignored_dir(&location))

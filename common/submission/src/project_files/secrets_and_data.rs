@@ -6,12 +6,16 @@ use std::path::{Path, PathBuf};
 use dagmar_common::context::RunContext;
 use dagmar_common::graph::{Graph, SecretSource};
 
-use crate::ProjectDir;
 use crate::data_parameters::data_path;
+use crate::{ProjectDir, python_packages};
 
 /// The files of a project that are not code, by their absolute paths.
 pub struct Exclusions<'a> {
     pub(crate) project: &'a ProjectDir,
+    /// The directory of the run, relative to the project. It is included even if it is ignored.
+    pub(crate) base_dir: String,
+    /// Likewise, the files that environments are built from.
+    pub(crate) uv_files: BTreeSet<PathBuf>,
     secrets: BTreeSet<PathBuf>,
     /// Files and directories that steps get as parameters.
     data: Vec<PathBuf>,
@@ -19,19 +23,22 @@ pub struct Exclusions<'a> {
 
 impl<'a> Exclusions<'a> {
     pub fn of(project: &'a ProjectDir, graph: &Graph, context: &RunContext) -> Self {
+        let base = project.at(&context.base_dir);
         // A default is data even while another value replaces it.
         let defaults = graph
             .parameters
             .iter()
             .filter(|parameter| parameter.kind.is_data())
-            .filter_map(|parameter| data_path(project, &parameter.default.as_ref()?.as_text()?));
+            .filter_map(|parameter| data_path(&base, &parameter.default.as_ref()?.as_text()?));
         let data = defaults
             .chain(context.data_paths.values().cloned())
             .map(|path| project.root().join(path))
             .collect();
         Exclusions {
             project,
-            secrets: secret_paths(project, graph),
+            base_dir: context.base_dir.clone(),
+            uv_files: python_packages::uv_files(graph),
+            secrets: secret_paths(&base, graph),
             data,
         }
     }
@@ -61,7 +68,7 @@ fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
         SecretSource::Dotenv { file } => Some(project.root().join(file)),
         SecretSource::Files { folder } if !folder.is_empty() => {
             let dir = project.root().join(folder);
-            Some(if project.root().starts_with(&dir) {
+            Some(if project.working_dir().starts_with(&dir) {
                 dir.join(name)
             } else {
                 dir

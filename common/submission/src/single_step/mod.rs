@@ -5,7 +5,6 @@ mod items;
 mod task_lookup;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_api::{RunLog, RunService, list_runs, no_such_attempt, no_such_step};
@@ -50,7 +49,7 @@ impl SubmissionBuilder<'_> {
         attempt: Option<u32>,
     ) -> Result<RecordedStep, Error> {
         let latest = if reference == "@latest" {
-            self.latest_full_run(&source.file)?
+            self.latest_full_run(&source.recorded_file())?
         } else {
             None
         };
@@ -81,10 +80,9 @@ impl SubmissionBuilder<'_> {
 
     /// Skips single-step runs, so that `@latest` keeps referring to the run that supplied their
     /// inputs.
-    fn latest_full_run(&self, file: &Path) -> Result<Option<RunId>, Error> {
+    fn latest_full_run(&self, file: &str) -> Result<Option<RunId>, Error> {
         let (mut runs, _) = list_runs(self.service, ListRunsQuery::default(), SEARCHED_RUNS_MAX)?;
         // A run is listed under the name of its pipeline, or else under its file.
-        let file = file.display().to_string();
         let mut is_of_file = BTreeMap::new();
         for run in &runs {
             is_of_file.entry(run.pipeline.clone()).or_insert_with(|| {

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use dagmar_common::graph::{
-    CacheDefaults, CompositeMode, PassedVariables, SecretSource, Section, ValueDefaults,
+    CacheDefaults, CompositeMode, PassedVariables, ProjectDefaults, SecretSource, Section,
+    ValueDefaults,
 };
 use dagmar_common::ids::{NodeNo, RunNo};
 use dagmar_common::map_items::ItemsRequest;
@@ -58,6 +59,7 @@ pub enum DecisionKind {
         cache_defaults: CacheDefaults,
         value_defaults: ValueDefaults,
         pass_env: Option<PassedVariables>,
+        project_defaults: ProjectDefaults,
     },
 }
 
@@ -109,6 +111,7 @@ fn content_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
         cache_defaults,
         value_defaults,
         pass_env,
+        project_defaults,
         ..
     } = &run.composite_at(node)?.mode
     else {
@@ -122,6 +125,7 @@ fn content_decision(run: &RunRow, node: u32) -> Option<DecisionKind> {
         cache_defaults: cache_defaults.clone(),
         value_defaults: value_defaults.clone(),
         pass_env: pass_env.clone(),
+        project_defaults: project_defaults.clone(),
     })
 }
 

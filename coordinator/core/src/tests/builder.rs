@@ -536,6 +536,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                     cache_defaults: Default::default(),
                     value_defaults: Default::default(),
                     pass_env: None,
+                    project_defaults: Default::default(),
                     secrets: SecretSource::default(),
                     sections: Vec::new(),
                 },

@@ -195,7 +195,8 @@ pub const PIPELINE: Keys = Keys {
         key(
             "python",
             Either(&[Text, Mapping(&PYTHON)]),
-            "The default Python interpreter or managed environment of all tasks.",
+            "The default Python interpreter or managed environment of all tasks. Without it, a \
+             cluster uses the project's `uv.lock`; `false` turns that off.",
         )
         .guide("guides/python-steps"),
         key(
@@ -1410,7 +1411,8 @@ pub const PYTHON: Keys = Keys {
         key(
             "requirements",
             Either(&[Text, List(&Text)]),
-            "The dependencies to install: the path of a requirements file, or a list of packages.",
+            "The dependencies to install: the path of a requirements file or of a script with a \
+             PEP 723 header, or a list of packages.",
         ),
         key(
             "lockfile",

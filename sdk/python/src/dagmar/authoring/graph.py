@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from dagmar.authoring import hints, locations, reference_checks
+from dagmar.authoring import hints, locations, project, reference_checks
 from dagmar.authoring.context import BUILDER
 from dagmar.authoring.options import merge, plain
 from dagmar.authoring.references import (
@@ -447,7 +447,7 @@ def constant_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def objects_directory() -> str:
-    return os.path.abspath(os.path.join(os.environ.get("DAGMAR_DIR") or ".dagmar", "objects"))
+    return os.path.join(project.state_directory(), "objects")
 
 
 def _identifier(text: str) -> str:

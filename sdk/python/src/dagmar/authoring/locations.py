@@ -9,6 +9,7 @@ from functools import cache
 from types import ModuleType
 from typing import Any
 
+from dagmar.authoring import project
 from dagmar.errors import PipelineError
 from dagmar.runtime.tracing import IS_TRACED
 
@@ -71,7 +72,7 @@ def find_by_name(definition: Any) -> Any:
 
 
 def external_root(module: str) -> str:
-    """The directory from which a module was imported, if that is outside of the project.
+    """The directory from which a module was imported, if that is outside the working directory.
 
     This is where the code is if a notebook or a test runs in a subdirectory.
     """
@@ -81,7 +82,7 @@ def external_root(module: str) -> str:
     root = os.path.abspath(file).removesuffix(f"{os.sep}__init__.py")
     for _ in module.split("."):
         root = os.path.dirname(root)
-    return root if os.path.isabs(relative(file)) else ""
+    return project.portable(root) if os.path.isabs(relative(file)) else ""
 
 
 class Located:
@@ -116,12 +117,12 @@ def script_module() -> str:
 
 def relative(file: str) -> str:
     """The path relative to the working directory if it is inside, and absolute otherwise."""
-    project = os.getcwd() + os.sep
+    start = os.getcwd() + os.sep
     path = os.path.abspath(file)
-    if not path.startswith(project):
+    if not path.startswith(start):
         # `getcwd` resolves symbolic links, but the file's path may contain some.
         path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
-    return path.removeprefix(project)
+    return path.removeprefix(start)
 
 
 def _is_installed(path: str) -> bool:
@@ -129,8 +130,8 @@ def _is_installed(path: str) -> bool:
 
     These can be inside the project, and the project can be inside Python's prefix.
     """
-    path, project = os.path.abspath(path) + os.sep, os.getcwd() + os.sep
-    roots = [p for p in (sys.prefix, sys.base_prefix) if not project.startswith(p + os.sep)]
+    path, start = os.path.abspath(path) + os.sep, os.getcwd() + os.sep
+    roots = [p for p in (sys.prefix, sys.base_prefix) if not start.startswith(p + os.sep)]
     roots += [os.path.dirname(os.__file__), os.path.join(sys.prefix, "bin")]
     is_package = "/site-packages/" in path or "/dist-packages/" in path
     return is_package or any(path.startswith(root + os.sep) for root in roots)
@@ -142,15 +143,19 @@ def search_path() -> list[str]:
     These are the script's directory and the entries of `sys.path` inside the project. If some must
     come after the installed packages, an empty entry marks the position of those packages.
     """
-    script_dir = loaded_from or os.path.dirname(main_script())
-    sdk_dir = relative(os.path.join(_PACKAGE_PREFIX, os.pardir))
+    script_dir = project.portable(loaded_from or os.path.dirname(main_script()))
+    sdk_dir = project.portable(relative(os.path.join(_PACKAGE_PREFIX, os.pardir)))
     installed: list[str] = []
     before, after = [], []
-    for path in filter(os.path.isdir, [path for path in sys.path if isinstance(path, str)]):
-        directory = relative(path)
+    # An editable install can provide the packages at the root without an entry in `sys.path`.
+    paths = [path for path in (*sys.path, project.root()) if isinstance(path, str)]
+    for path in filter(os.path.isdir, paths):
         if _is_installed(path):
             installed.append(path)
-        elif directory == script_dir or (not os.path.isabs(directory) and directory != sdk_dir):
+            continue
+        directory = project.portable(relative(path))
+        is_own = not os.path.isabs(directory) and directory not in (os.curdir, sdk_dir)
+        if directory == script_dir or is_own:
             # Prefer the front: a worker may have an older version of the project installed.
             if _would_shadow(directory, installed):
                 after.append(directory)
@@ -175,7 +180,7 @@ def import_root(path: str) -> tuple[str, str]:
     root, name = os.path.split(os.path.splitext(path)[0])
     parts = [] if name == "__init__" else [name]
     # Steps get only the project, so a package around it does not count.
-    while root != os.getcwd() and _is_package(root):
+    while root != os.getcwd() and _is_package(root) and root != project.root():
         root, package = os.path.split(root)
         parts.insert(0, package)
     return root, ".".join(parts)

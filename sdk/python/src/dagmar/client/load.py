@@ -23,7 +23,7 @@ from typing import Any
 
 from dagmar.authoring import locations, yaml
 from dagmar.authoring.pipelines import PipelineFunction
-from dagmar.client import programs, single_task, text_arguments
+from dagmar.client import imports, programs, single_task, text_arguments
 from dagmar.client.programs import LoadError
 from dagmar.errors import PipelineError
 
@@ -34,7 +34,10 @@ def main(directory: str) -> None:
     with open(os.path.join(directory, "request.json"), encoding="utf-8") as file:
         request = json.load(file)
     try:
+        request["caller_directory"] = os.getcwd()
+        os.chdir(request["directory"] or os.curdir)
         reply = _load(request)
+        reply["document"] += imports.comment(includes_tools=False)
     except KeyboardInterrupt:
         sys.exit(_EXIT_INTERRUPTED)
     except LoadError as error:
@@ -51,7 +54,7 @@ def _load(request: dict[str, Any]) -> dict[str, Any]:
     file, start = request["file"], os.getcwd()
     os.environ.update(request["variables"])
     module = programs.import_file(file, request["module"], request["search_path"])
-    # Paths in the document are relative to the project, wherever the program has gone.
+    # Paths in the document are relative to this directory, wherever the program has gone.
     os.chdir(start)
     name, found = programs.select(module, file, request["name"])
     if isinstance(found, PipelineFunction):
@@ -77,6 +80,8 @@ def _define(pipeline: PipelineFunction[..., Any], request: dict[str, Any]) -> di
             except text_arguments.ConversionError as error:
                 location = locations.definition_line(pipeline.function)
                 raise LoadError(str(error), location=location) from None
+    if request["directory"]:
+        arguments = text_arguments.anchored(arguments, request["caller_directory"])
     definition = pipeline.define(arguments)
     document = definition.document
     for name in request["pickled"]:

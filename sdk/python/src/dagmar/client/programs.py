@@ -10,7 +10,7 @@ from importlib import machinery
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NoReturn
 
-from dagmar.authoring import locations
+from dagmar.authoring import locations, project
 from dagmar.authoring.options import suggestion
 from dagmar.authoring.pipelines import PipelineFunction
 from dagmar.authoring.tasks import Decorated
@@ -64,20 +64,23 @@ def import_file(file: str, recorded_name: str, recorded_path: str | None) -> Mod
 
 def _search_path(path: str, root: str) -> tuple[list[str], list[str]]:
     """The directories to search before and after the installed packages."""
-    after = [os.path.dirname(path)]
-    if os.path.isdir(_SOURCE_DIR) and not os.path.exists(f"{_SOURCE_DIR}/__init__.py"):
-        entries = [os.path.join(_SOURCE_DIR, name) for name in os.listdir(_SOURCE_DIR)]
-        if any(it.endswith(".py") or os.path.exists(f"{it}/__init__.py") for it in entries):
-            after.append(_SOURCE_DIR)
-    return [root], after
+    sources = [os.path.join(base, _SOURCE_DIR) for base in (os.getcwd(), project.root())]
+    return [root], [os.path.dirname(path), *filter(_is_source_root, sources), project.root()]
+
+
+def _is_source_root(directory: str) -> bool:
+    if not os.path.isdir(directory) or os.path.exists(f"{directory}/__init__.py"):
+        return False
+    entries = [os.path.join(directory, name) for name in os.listdir(directory)]
+    return any(it.endswith(".py") or os.path.exists(f"{it}/__init__.py") for it in entries)
 
 
 def _set_search_path(before: list[str], after: list[str]) -> None:
-    project = os.getcwd()
+    start = os.getcwd()
     before, after = ([os.path.abspath(it) for it in paths] for paths in (before, after))
     inherited = [path for path in sys.path if path not in ("", _LIBRARY_DIR)]
-    sys.path[:] = dict.fromkeys([project, *before, *inherited, *after, _LIBRARY_DIR])
-    outside = [it for it in before if it != project and os.path.isabs(locations.relative(it))]
+    sys.path[:] = dict.fromkeys([start, *before, *inherited, *after, _LIBRARY_DIR])
+    outside = [it for it in before if os.path.isabs(project.portable(locations.relative(it)))]
     locations.loaded_from = locations.relative(outside[0]) if outside else ""
     if _find_sources not in sys.path_hooks:
         sys.path_hooks.insert(-1, _find_sources)

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from dagmar.authoring import project
 from dagmar.client.binary import Target
 from dagmar.errors import Error
 from dagmar.runtime import objects, values
@@ -32,7 +33,7 @@ class Store:
 
     def __init__(self, target: Target) -> None:
         self._target = target
-        self.catalog = Path(target.directory, os.environ.get("DAGMAR_DIR") or ".dagmar", "catalog")
+        self.catalog = Path(project.state_directory(target.directory), "catalog")
         #: Copies of files and directories, which last until the program ends.
         self._copies: dict[str, Path] = {}
 

@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
+from dagmar.authoring import locations
 from dagmar.authoring.yaml import dump_json
-from dagmar.client import binary
+from dagmar.client import binary, imports
 from dagmar.client.binary import Response, Target
 from dagmar.client.runs import ExportedWorkflow, Run
 from dagmar.errors import PipelineError
@@ -85,7 +86,7 @@ def run(program: Program, options: RunOptions, redefine: Redefine | None = None)
         # One CPU, so that no step counts the time for which it waits for the calling thread.
         response = _execute_inline(target, [*args, "--jobs", "1"], program, first_line)
     else:
-        stdin = first_line + _serialize(program.document)
+        stdin = first_line + _with_imports(program.document)
         response = target.follow(args, stdin, logs=options.get("logs", False))
     return _run_of(target, response, program, redefine)._finish(response)
 
@@ -94,7 +95,7 @@ def submit(program: Program, options: RunOptions, redefine: Redefine | None = No
     if options.get("logs"):
         raise PipelineError("`submit` does not wait for output; call `.wait(logs=True)` on its run")
     target, args = _target(program, options), [*_run_args(program, options), "--detach", "--quiet"]
-    response = target.follow(args, _parameters_line(program) + _serialize(program.document))
+    response = target.follow(args, _parameters_line(program) + _with_imports(program.document))
     return _run_of(target, response, program, redefine)
 
 
@@ -103,7 +104,7 @@ def stream(program: Program, options: RunOptions, with_source: bool) -> AsyncIte
 
     target = _target(program, options)
     command = target.command([*_run_args(program, options), "--output", "json", "--logs"])
-    stdin = _parameters_line(program) + _serialize(program.document)
+    stdin = _parameters_line(program) + _with_imports(program.document)
 
     def finish(response: Response) -> None:
         _run_of(target, response, program, None)._finish(response)
@@ -114,7 +115,7 @@ def stream(program: Program, options: RunOptions, with_source: bool) -> AsyncIte
 def retry_with(
     document: Mapping[str, Any], target: Target, args: Sequence[str], logs: bool
 ) -> Response:
-    return target.follow([*args, "-"], _serialize(document), logs=logs)
+    return target.follow([*args, "-"], _with_imports(document), logs=logs)
 
 
 def to_yaml(document: Mapping[str, Any]) -> str:
@@ -188,6 +189,10 @@ def _run_args(program: Program, options: RunOptions) -> list[str]:
 def _parameters_line(program: Program) -> str:
     """Parameters precede the pipeline on stdin. Other users could read them on a command line."""
     return dump_json(dict(program.parameters)) + "\n"
+
+
+def _with_imports(document: Mapping[str, Any]) -> str:
+    return _serialize(document) + imports.comment(includes_tools=not locations.main_script())
 
 
 def _serialize(document: Mapping[str, Any]) -> str:

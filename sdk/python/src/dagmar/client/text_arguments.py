@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import enum
 import json
+import os
 from collections import abc
 from dataclasses import fields, is_dataclass
 from inspect import Parameter
@@ -11,6 +13,7 @@ from pathlib import PurePath
 from typing import Any, Literal, get_origin
 
 from dagmar.authoring import hints
+from dagmar.files import Dir, File
 from dagmar.runtime import coercion, parameters
 
 _NULLS = ("null", "None")
@@ -39,6 +42,22 @@ def convert(parameter: Parameter, json: str, text: str | None, origin: str) -> A
             f"parameter {parameter.name} must be {_type_name(hint)}, but {origin} gives {shown}:"
             f" {reason}"
         ) from None
+
+
+def anchored(value: Any, directory: str) -> Any:
+    """Makes the relative paths of the files in a converted value start at `directory`."""
+    if isinstance(value, (File, Dir)):
+        path = os.fspath(value)
+        return value if "://" in path else type(value)(os.path.join(directory, path))
+    if type(value) in (list, tuple, set, frozenset):
+        return type(value)(anchored(item, directory) for item in value)
+    if type(value) is dict:
+        return {key: anchored(item, directory) for key, item in value.items()}
+    if is_dataclass(value):
+        value = copy.copy(value)
+        for field in fields(value):
+            object.__setattr__(value, field.name, anchored(getattr(value, field.name), directory))
+    return value
 
 
 def describe(parameter: Parameter) -> dict[str, str | None]:

@@ -1,0 +1,74 @@
+//! What tasks get from the project in which their pipeline is submitted (decision 0110).
+
+use bincode::{Decode, Encode};
+
+use super::{CompositeMode, Graph, PythonEnvironment, SecretSource};
+use crate::project_path;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ProjectDefaults {
+    /// The directory in the project at which the paths of the pipeline start; empty for the root.
+    pub base_dir: String,
+    /// The `uv.lock` or the script with the packages of the tasks that select no Python, relative to
+    /// `base_dir`.
+    pub packages_file: Option<String>,
+}
+
+impl PythonEnvironment {
+    /// The environment of a [`ProjectDefaults::packages_file`].
+    pub fn from_packages_file(file: String) -> Self {
+        let mut environment = PythonEnvironment::default();
+        if file.ends_with(".py") {
+            environment.requirements = file;
+        } else {
+            environment.lockfile = file;
+        }
+        environment
+    }
+}
+
+impl Graph {
+    /// Makes the tasks of a newly compiled graph run in `base_dir` instead of the project's root.
+    pub fn rebase_tasks(&mut self, base_dir: &str) {
+        if base_dir.is_empty() {
+            return;
+        }
+        for task in &mut self.tasks {
+            let environment = &mut task.environment;
+            let own = environment.working_dir.as_deref().unwrap_or_default();
+            environment.working_dir = Some(project_path::from_root(base_dir, own));
+            base_dir.clone_into(&mut environment.base_dir);
+        }
+        for composite in &mut self.composites {
+            if let CompositeMode::Dynamic {
+                project_defaults, ..
+            } = &mut composite.mode
+            {
+                base_dir.clone_into(&mut project_defaults.base_dir);
+            }
+        }
+    }
+
+    /// Does the same for files with secrets. A generated section inherits them already rebased.
+    pub fn rebase_secret_files(&mut self, base_dir: &str) {
+        for task in &mut self.tasks {
+            rebase_source(&mut task.secrets.source, base_dir);
+            for (source, _) in &mut task.secrets.other_sources {
+                rebase_source(source, base_dir);
+            }
+        }
+        for composite in &mut self.composites {
+            if let CompositeMode::Dynamic { secrets, .. } = &mut composite.mode {
+                rebase_source(secrets, base_dir);
+            }
+        }
+    }
+}
+
+fn rebase_source(source: &mut SecretSource, base_dir: &str) {
+    if let SecretSource::Dotenv { file: path } | SecretSource::Files { folder: path } = source
+        && !path.is_empty()
+    {
+        *path = project_path::from_root(base_dir, path);
+    }
+}

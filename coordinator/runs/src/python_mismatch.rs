@@ -1,0 +1,116 @@
+//! Compares the Python that defined a pipeline with the Python that its workers happen to have.
+
+use std::collections::BTreeMap;
+
+use dagmar_api::RunService;
+use dagmar_common::context::ClientPython;
+use dagmar_common::error::{Error, sanitize};
+use dagmar_common::graph::{Function, Task, TaskCommand};
+use dagmar_common::host_environment::{HostEnvironment, PythonInstallation};
+use dagmar_common::ids::RunId;
+use dagmar_common::record::RunStatus;
+use dagmar_common::step_path::format_step_path;
+use dagmar_storage::{BlobSource, BlobStore, files};
+
+use crate::blobs::ServiceBlobs;
+use crate::steps::for_each_step;
+
+/// How many distinct environments of a run are compared.
+const ENVIRONMENTS_MAX: usize = 16;
+/// How many differences are listed for each of them; the rest are counted.
+const DIFFERENCES_MAX: usize = 20;
+
+/// The lines of a warning about the steps that ran with other versions than the submitter had
+/// imported; empty if there are none.
+pub fn warning(service: &dyn RunService, run: &RunId) -> Result<Vec<String>, Error> {
+    let run_log = service.run_log(run)?;
+    let Some(client) = &run_log.record.context.client_python else {
+        return Ok(Vec::new());
+    };
+    // A worker needs no Jupyter or pytest, and their imports cannot be told from the pipeline's.
+    let lists_missing = !client.includes_tools || run_log.record.status == RunStatus::Failed;
+
+    let graph = run_log.decode_graph()?;
+    let mut first_steps = BTreeMap::new();
+    for_each_step(run_log.entries, |step| {
+        if first_steps.len() < ENVIRONMENTS_MAX
+            && let Some(blob) = HostEnvironment::named_in(&step.outputs)
+            && !first_steps.contains_key(&blob)
+            && graph.task_at(&step.path).is_some_and(uses_default_python)
+        {
+            first_steps.insert(blob, sanitize(&format_step_path(&step.path)));
+        }
+        Ok(())
+    })?;
+
+    let temp = files::private_temp_dir()?;
+    let blobs = ServiceBlobs {
+        service,
+        cache: &BlobStore::open(temp.path())?,
+    };
+    let mut lines = Vec::new();
+    for (blob, step) in first_steps {
+        let Some(worker) = blobs.read_environment(blob)?.and_then(|host| host.python) else {
+            continue;
+        };
+        let found = differences(client, &worker, lists_missing);
+        if !found.is_empty() {
+            lines.push(format!(
+                "the Python environment of {step} differs from the submitter's"
+            ));
+            lines.extend(found);
+        }
+    }
+
+    if !lines.is_empty() {
+        lines.push("  fix    add a uv.lock or a PEP 723 header, or set `python`".to_owned());
+    }
+    Ok(lines)
+}
+
+fn uses_default_python(task: &Task) -> bool {
+    let interpreter = match &task.function {
+        Function::Process(TaskCommand::Python(function)) => &function.interpreter,
+        Function::Process(TaskCommand::Notebook(notebook)) => &notebook.interpreter,
+        _ => return false,
+    };
+    let environment = &task.environment;
+    interpreter.is_none() && environment.python.is_none() && environment.container.is_none()
+}
+
+fn differences(
+    client: &ClientPython,
+    worker: &PythonInstallation,
+    lists_missing: bool,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    if client.version != worker.version {
+        lines.push(difference("Python", &client.version, &worker.version));
+    }
+
+    let mut missing = Vec::new();
+    for (name, imported) in &client.packages {
+        match worker.packages.get(name) {
+            Some(found) if found != imported => lines.push(difference(name, imported, found)),
+            None if lists_missing => missing.push(difference(name, imported, "missing")),
+            _ => {}
+        }
+    }
+    lines.extend(missing);
+
+    if lines.len() > DIFFERENCES_MAX {
+        let omitted = lines.len() - DIFFERENCES_MAX;
+        lines.truncate(DIFFERENCES_MAX);
+        lines.push(format!("  and {omitted} more"));
+    }
+    lines
+}
+
+fn difference(name: &str, imported: &str, found: &str) -> String {
+    format!(
+        "  {}: {} on the worker, {} at submission",
+        sanitize(name),
+        sanitize(found),
+        sanitize(imported)
+    )
+}

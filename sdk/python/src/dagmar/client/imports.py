@@ -1,0 +1,51 @@
+"""Reports what this process has imported, so that a run can warn about workers that differ.
+
+Finding the packages of these modules takes time, so `common/submission/src/python_packages.rs` does
+that, and only for a cluster.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from types import ModuleType
+
+#: Steps get these from their worker, or with their arguments.
+_PROVIDED = ("dagmar", "cloudpickle")
+
+
+def comment(includes_tools: bool) -> str:
+    """The last line of a pipeline document. Tools are programs such as Jupyter and pytest."""
+    report = {
+        "version": sys.version.split()[0],
+        "modules": _module_files(),
+        "includes_tools": includes_tools,
+    }
+    return f"\n# dagmar-imports: {json.dumps(report)}\n"
+
+
+def _module_files() -> dict[str, list[str]]:
+    """The files of the outermost modules, by the directory from which they were imported."""
+    names = list(sys.modules)
+    # Earlier modules belong to the start of the interpreter, such as those of `.pth` files.
+    first = names.index("site") if "site" in names else 0
+    files = {name: _file_of(sys.modules.get(name)) for name in names}
+    found: dict[str, list[str]] = {}
+    for name in names[first:]:
+        file = files[name]
+        # A namespace package has no file, and its parts can come from several packages.
+        if not file or files.get(name.rpartition(".")[0]) or name.partition(".")[0] in _PROVIDED:
+            continue
+        depth = name.count(".") + (2 if os.path.basename(file).startswith("__init__.") else 1)
+        directory, *parts = file.rsplit(os.sep, depth)
+        found.setdefault(directory, []).append(os.sep.join(parts))
+    return found
+
+
+def _file_of(module: object) -> str:
+    if not issubclass(type(module), ModuleType):
+        return ""
+    # Ordinary access to an attribute would load a lazy module.
+    file = object.__getattribute__(module, "__dict__").get("__file__")
+    return file if isinstance(file, str) else ""
