@@ -2,7 +2,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use dagmar_supervisor::packed::PackedStrings;
+use dagmar_supervisor::variables::Variables;
 use tempfile::TempDir;
 
 use super::*;
@@ -23,7 +23,7 @@ fn trial(fence: u64) -> StartTrial {
 fn begin(stages: &Stages, fence: u64) -> PathBuf {
     let start = trial(fence);
     stages.workspaces.restore_checkpoint(&start).unwrap();
-    let attempt = stages.attempts().begin(&start, &mut PackedStrings::new());
+    let attempt = stages.attempts().begin(&start, &mut Variables::default());
     attempt.unwrap().checkpoint.path().to_owned()
 }
 
