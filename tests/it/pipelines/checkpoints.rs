@@ -127,13 +127,13 @@ steps:
 
 #[test]
 fn an_interrupted_local_step_continues_from_its_last_write() {
-    for signal in [Signal::KILL, Signal::TERM] {
+    for (signal, command) in [(Signal::KILL, "resume"), (Signal::INT, "retry")] {
         let project = TestProject::with(WAITS);
         let run = project.start(&["run", "--run-id", "r", "-p", &dir_parameter(&project)]);
         wait_until_began(&project);
         run.signal(signal);
         run.wait();
-        assert_success(project.dagmar(&["resume", "r"]));
+        assert_success(project.dagmar(&[command, "r"]));
     }
 }
 

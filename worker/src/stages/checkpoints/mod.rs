@@ -315,7 +315,11 @@ fn slot_of(start: &StartTrial) -> CheckpointSlot {
 /// A hash of the step, its values and its artifacts. Project files do not count, so that a step
 /// continues after the bug that crashed it was fixed.
 fn hash_inputs(start: &StartTrial) -> Digest {
-    let mut text = format!("{:?}\n{:?}\n", start.task.function, start.task.environment);
+    let mut environment = start.task.environment.clone();
+    // Packages count as code, and a cluster selects them for a pipeline that names none.
+    environment.python = None;
+
+    let mut text = format!("{:?}\n{environment:?}\n", start.task.function);
     for (name, value) in start.scope.flatten() {
         text += &format!("{name}={}\n", value.raw_json());
     }
