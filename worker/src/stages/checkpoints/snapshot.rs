@@ -28,6 +28,8 @@ use crate::stages::workspaces::Workspaces;
 use crate::{run_as, untrusted_files};
 
 const PASSES_MAX: u32 = 5;
+/// These passes also start over if a file has grown since the listing: it may have been rewritten.
+const STRICT_PASSES: u32 = 2;
 /// The memory of an entry during a save, besides its names.
 const ENTRY_BYTES: usize = 256;
 
@@ -74,6 +76,7 @@ struct Copier<'a> {
     directory: &'a Path,
     label: Label,
     fence: Fence,
+    is_strict: bool,
     large_files: HashMap<Stamp, FileContent>,
 }
 
@@ -114,11 +117,13 @@ impl<'a> Snapshot<'a> {
             directory,
             label,
             fence,
+            is_strict: true,
             large_files: saved.large_files.clone(),
         };
 
         let mut last_changed = PathBuf::new();
-        for _ in 0..PASSES_MAX {
+        for pass in 0..PASSES_MAX {
+            copier.is_strict = pass < STRICT_PASSES;
             let listing = run_as::impersonate(|| list(directory))?;
             let listing_hash = Some(hash(&listing));
             if listing.is_empty() || listing_hash == saved.listing_hash {
@@ -243,7 +248,12 @@ impl Copier<'_> {
         let opened = Stamp::of(&file.metadata().map_err(to_error)?);
         // The step may have replaced a directory with a link to one that its container hides.
         let is_inside = untrusted_files::is_inside(&file, self.directory);
-        if is_inside && opened.continues(listed) && opened.is_large() == listed.is_large() {
+        let is_as_listed = if self.is_strict {
+            opened == *listed
+        } else {
+            opened.continues(listed) && opened.is_large() == listed.is_large()
+        };
+        if is_inside && is_as_listed {
             Ok((file, opened))
         } else {
             Err(CopyError::Changed(path.to_owned()))
