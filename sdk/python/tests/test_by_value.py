@@ -96,7 +96,9 @@ print(result == Trial(5, Mode.FAST), result.scaled())
 
 def test_traceback_shows_the_cell(project: Project) -> None:
     cells(project, DEFINITIONS, "send('fit', fit)")
-    result = project.python("-c", f"{STEP}load('fit')('a')", check=False)
+    project.write("steps.py", f"{STEP}def fail(): load('fit')('a')")
+    runner = "from dagmar.runtime.runner import main; main()"
+    result = project.python("-c", runner, "function", "steps.fail", "", "text", check=False)
     assert "line 3, in fit\n    raise ValueError(x)\n" in result.stderr
 
 
