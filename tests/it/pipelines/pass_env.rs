@@ -22,12 +22,11 @@ fn dagmar(project: &TestProject, variables: &[(&str, &str)], line: &str) -> Comm
     output
 }
 
+/// The last line that a step has printed.
 #[track_caller]
 fn logs(project: &TestProject, step: &str) -> String {
-    dagmar(project, &[], &format!("logs {step}"))
-        .out
-        .trim()
-        .to_owned()
+    let output = dagmar(project, &[], &format!("logs {step}"));
+    output.out.lines().last().unwrap_or_default().to_owned()
 }
 
 #[test]
