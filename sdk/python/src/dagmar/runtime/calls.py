@@ -151,7 +151,8 @@ def _bind(function: Any, target: str, prefix: str = "") -> tuple[list[Any], dict
         elif INPUTS.has(parameter):
             is_null = default is None and INPUTS.get(parameter) is None
             available.append((name, parameter, Any if is_null else hint, is_positional))
-        elif default is _NO_DEFAULT:
+        # A decorator such as `hydra.main` may supply the argument. If not, the call names it.
+        elif default is _NO_DEFAULT and (is_positional or not hasattr(function, "__wrapped__")):
             missing.append(name)
     if missing:
         raise _missing_parameters(missing, target)

@@ -39,6 +39,9 @@ _INHERITED_FDS = [0, 1, 2]
 #: Set in the flags of every class that is written in Python.
 _TPFLAGS_HEAPTYPE = 1 << 9
 
+#: The `_native_code_size` of this child before its step.
+_inherited_code_size = b""
+
 
 def receive(fd: int) -> list[bytes]:
     """Reads a length-prefixed list of NUL-terminated strings. Exits if the peer is gone."""
@@ -178,6 +181,8 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
 
 def _set_up(fds: list[int], state: ProcessState) -> tuple[bytes, list[bytes]]:
     """Receives the request and applies it. Returns the working directory and the command line."""
+    global _inherited_code_size
+    _inherited_code_size = _native_code_size()
     set_oom_score(state.oom_score)
     os.setpgid(0, 0)
     stdout, stderr, socket, *lock = fds
@@ -227,12 +232,13 @@ def clean_up(last_module: str) -> bool:
 
 
 def _needs_full_shutdown() -> bool:
-    """Whether writable files or objects with `__del__` have outlived the step's modules.
+    """Whether the step has loaded native code, or left writable files or objects with `__del__`.
 
-    A cache or handler in a preloaded module can refer to them, and native code has its own buffers.
+    Native code has its own buffers and exit handlers. A cache or handler in a preloaded module can
+    keep objects alive after the step's modules.
     """
     try:
-        if _unfinalized():
+        if _native_code_size() != _inherited_code_size or _unfinalized():
             return True
         for fd in os.listdir("/proc/self/fd"):
             link = f"/proc/self/fd/{fd}"
@@ -247,6 +253,12 @@ def _needs_full_shutdown() -> bool:
     except Exception:
         return True
     return False
+
+
+def _native_code_size() -> bytes:
+    """The size of the code of all loaded libraries, as the kernel prints it."""
+    with open(b"/proc/self/status", "rb", buffering=0) as status:
+        return status.read().partition(b"\nVmLib:")[2].partition(b"\n")[0]
 
 
 def _full_shutdown(code: int) -> NoReturn:
