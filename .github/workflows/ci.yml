@@ -24,6 +24,7 @@ jobs:
           - {run: readme tests, minutes: 60}
           - {run: system, minutes: 45}
           - {run: python, minutes: 45}
+          - {run: ecosystem, minutes: 30}
           - {run: web, minutes: 45}
     runs-on: ubuntu-latest
     timeout-minutes: ${{ matrix.minutes }}

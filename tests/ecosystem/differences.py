@@ -1,0 +1,63 @@
+"""The differences between a step and a run by hand that guarantee C28 lists."""
+
+from modes import Mode
+
+_THREAD_VARIABLES = [
+    "BLIS_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "NUMBA_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "POLARS_MAX_THREADS",
+    "RAYON_NUM_THREADS",
+    "VECLIB_MAXIMUM_THREADS",
+]
+
+_VARIABLES = [
+    "variable DAGMAR_*",
+    "variable MAGNUS_*",
+    "variable RUNNABLE_*",
+    # The parameter that the harness adds.
+    "variable forked",
+    "variable PYTHONPATH",
+    "search path has the SDK",
+]
+_FUNCTION = [
+    "main module",
+    "program name",
+    "module dagmar",
+    "standard module *",
+    "handler SIGTERM",
+]
+_WARM = ["function os.putenv", "search path type"]
+_TRACED = [
+    "has tracer",
+    "status NoNewPrivs",
+    "status Seccomp",
+    "module _dagmar_imports",
+    "directory finder",
+    "function _frozen_importlib_external.SourceFileLoader.get_code",
+]
+_TRACED_FUNCTION = ["function warnings.formatwarning"]
+
+
+def default_thread_counts(cpus: int) -> dict[str, str]:
+    return dict.fromkeys(_THREAD_VARIABLES, str(cpus))
+
+
+def allowed(mode: Mode) -> dict[str, list[str]]:
+    """For each item of the list, patterns for the facts of `probes/process.py` that may differ."""
+    traced = _TRACED + _TRACED_FUNCTION if mode.is_function else _TRACED
+    preloaded = [f"module {name}" for name in mode.warm or []]
+    return {
+        "Variables": _VARIABLES,
+        # The run by hand gets the same counts, so that they are compared.
+        "Thread counts": [],
+        "Streams and processes": ["variable PYTHONUNBUFFERED", "std* buffering"],
+        "Functions": _FUNCTION if mode.is_function else [],
+        "`warm` with a list": _WARM + preloaded if mode.warm else [],
+        "`reuse` and class tasks": ["private descriptor *"] if mode.is_resident else [],
+        "Traced and cached steps": traced if mode.is_traced else [],
+        "Clusters": ["OOM score"] if mode.is_on_cluster else [],
+    }

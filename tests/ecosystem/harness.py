@@ -1,0 +1,169 @@
+"""Runs a program by hand or as a step, as a user who is not root."""
+
+import json
+import os
+import pwd
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from differences import default_thread_counts
+from modes import Mode
+
+SUITE = Path(__file__).parent
+REPOSITORY = SUITE.parent.parent
+PROBES = SUITE / "probes"
+
+TIMEOUT_SECONDS = 600
+
+#: Makes a function of a program that is a shell script.
+_SCRIPT_AS_FUNCTION = """
+import subprocess
+
+def main():
+    subprocess.run(["bash", "-e", "main.sh"], check=True)
+"""
+
+
+class User:
+    """A user with an empty home directory, and an environment that does not depend on ours."""
+
+    def __init__(self, home: Path) -> None:
+        self.home = home
+        self._account = pwd.getpwnam("nobody") if os.geteuid() == 0 else None
+        search_path = [str(home / "bin"), os.path.dirname(sys.executable), os.environ["PATH"]]
+        self._variables = {
+            "HOME": str(home),
+            "LANG": "C.UTF-8",
+            "PATH": os.pathsep.join(search_path),
+            "TMPDIR": str(home / "tmp"),
+        }
+        (home / "bin").mkdir()
+        (home / "tmp").mkdir()
+        self.own(home)
+
+    def own(self, directory: Path) -> None:
+        if self._account:
+            for path in [directory, *directory.rglob("*")]:
+                os.lchown(path, self._account.pw_uid, self._account.pw_gid)
+
+    def run(self, argv: list[str], directory: Path, variables: dict[str, str]) -> str:
+        """Runs a command, and returns its standard output."""
+        identity = {}
+        if self._account:
+            identity["user"] = self._account.pw_uid
+            identity["group"] = self._account.pw_gid
+            identity["extra_groups"] = []
+
+        # Only the user who created a pipe can open it as /dev/stdout.
+        shell = ["bash", "-o", "pipefail", "-c", '"$@" | cat', "bash"]
+        result = subprocess.run(
+            [*shell, "timeout", "--kill-after=20", str(TIMEOUT_SECONDS), *argv],
+            cwd=directory,
+            env=variables | self._variables,
+            # Not the usual one, so that the probe notices if Dagmar sets that.
+            umask=0o002,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+            **identity,
+        )
+        if result.returncode != 0:
+            summary = f"`{shlex.join(argv)}` exited with {result.returncode}"
+            pytest.fail(f"{summary}\n{result.stdout}{result.stderr}", pytrace=False)
+        return result.stdout
+
+
+class Project:
+    """A fresh copy of a program."""
+
+    def __init__(self, user: User, program: Path) -> None:
+        self._user = user
+        self.root = Path(tempfile.mkdtemp(prefix=f"{program.stem}-", dir=user.home))
+        if program.is_dir():
+            shutil.copytree(program, self.root, dirs_exist_ok=True)
+        else:
+            shutil.copy(program, self.root / f"main{program.suffix}")
+
+        self.command = "python main.py"
+        if (self.root / "main.sh").exists():
+            self.command = "bash -e main.sh"
+            (self.root / "main.py").write_text(_SCRIPT_AS_FUNCTION)
+        shutil.copy(PROBES / "fork_server.py", self.root)
+        user.own(self.root)
+
+    def download(self) -> None:
+        """Fills the user's caches. Only this gets our variables, for proxies and certificates."""
+        if (self.root / "download.sh").exists():
+            variables = dict(os.environ)
+            for cache in ("HF_HOME", "HF_HUB_CACHE", "XDG_CACHE_HOME"):
+                variables.pop(cache, None)
+            self._user.run(["bash", "-e", "download.sh"], self.root, variables)
+
+    def by_hand(self, cpus: int = 1, **variables: str) -> str:
+        variables |= default_thread_counts(cpus)
+        output = self._user.run(["sh", "-c", self.command], self.root, variables)
+        assert output, "the program prints nothing to compare"
+        return output
+
+
+class Engine:
+    """Dagmar in one mode. `variables` name its cluster, if it has one."""
+
+    def __init__(self, user: User, mode: Mode, variables: dict[str, str]) -> None:
+        self._user = user
+        self._mode = mode
+        self._variables = variables
+
+    def dagmar(self, project: Project, *arguments: str) -> str:
+        return self._user.run(["dagmar", *arguments], project.root, self._variables)
+
+    def as_step(self, project: Project, **keys: Any) -> str:
+        """Runs the program as a step with these further keys, and returns its log."""
+        step = self._mode.step(project.command) | keys
+        run = self._run(project, step, step)
+        return self.dagmar(project, "logs", "--raw", f"{run}/program")
+
+    def as_map(self, project: Project, count: int, **keys: Any) -> list[str]:
+        """Runs the program `count` times in turn, with `$item` counting from 0."""
+        step = self._mode.step(project.command) | keys
+        each = {
+            "type": "map",
+            "matrix": {"item": list(range(count))},
+            "max_parallel": 1,
+            "branch": {"steps": {"main": step}},
+        }
+        run = self._run(project, each, step)
+        paths = [f"{run}/program[{index}].main" for index in range(count)]
+        return [self.dagmar(project, "logs", "--raw", path) for path in paths]
+
+    def _run(self, project: Project, program: dict[str, Any], step: dict[str, Any]) -> str:
+        """Runs `program`, which is `step` or a map of it. Returns the ID of the run."""
+        steps = {"program": program}
+        if self._mode.is_forked:
+            steps = {"ready": _until_forked(step), "program": program | {"needs": ["ready"]}}
+        (project.root / "pipeline.yaml").write_text(json.dumps({"steps": steps}, indent=2))
+        self._user.own(project.root)
+
+        run = f"run-{uuid.uuid4().hex[:12]}"
+        self.dagmar(project, "run", "--logs", "--run-id", run)
+        return run
+
+
+def _until_forked(step: dict[str, Any]) -> dict[str, Any]:
+    """A loop that ends once functions with the settings of `step` are forked. The first is not."""
+    check = step | {"command": "fork_server.is_forked", "returns": ["forked"]}
+    return {
+        "type": "loop",
+        "max_iterations": 1000,
+        "break_on": "forked",
+        "branch": {"steps": {"check": check}},
+    }

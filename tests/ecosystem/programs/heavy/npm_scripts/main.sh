@@ -1,0 +1,2 @@
+npm install --offline --silent --no-audit
+npm run --offline --silent build

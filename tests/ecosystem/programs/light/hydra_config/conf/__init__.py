@@ -1,0 +1,1 @@
+"""Hydra reads the configuration of an imported function from a package."""

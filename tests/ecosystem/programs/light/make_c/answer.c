@@ -1,0 +1,5 @@
+#include <stdio.h>
+
+#include "value.h"
+
+int main(void) { printf("%d\n", VALUE); }

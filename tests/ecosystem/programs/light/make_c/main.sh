@@ -1,0 +1,3 @@
+make --silent --jobs 2
+./answer
+make --question && echo "up to date"
