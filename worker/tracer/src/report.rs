@@ -223,7 +223,7 @@ mod tests {
         // This earlier sample has the same accesses, all under the last path.
         report.accesses = report.accesses.split_off(&TracedPath::new("in"));
         assert_eq!(
-            read(&dagmar_golden::recorded("tracer-report-v1.bin")),
+            read(&dagmar_golden::released("tracer-report-v1.bin")),
             report
         );
     }
