@@ -30,7 +30,6 @@ use self::integrity::PackageHashes;
 use self::local::{LocalPackage, PackageLink};
 use self::lockfile::LockFormat;
 use self::script::Script;
-use crate::task::location::base_directory;
 use crate::{python_packages, run_as, untrusted_files};
 
 /// The first argument that makes a program the builder of an environment.
@@ -137,7 +136,7 @@ impl VirtualEnvironment {
         } = requested;
         let is_locked = !lockfile.is_empty();
         let name = if is_locked { lockfile } else { requirements };
-        let base = base_directory(task, directory);
+        let base = directory.join(&task.environment.base_dir);
         let path = project_path::from_root(&task.environment.base_dir, name);
         let path = (!name.is_empty()).then(|| directory.join(path));
         let mut text = format!("{version}\n{is_locked}\n{}\n", packages.join("\n"));

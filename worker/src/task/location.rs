@@ -12,13 +12,6 @@ pub fn task_directory(task: &Task, base: &Path) -> PathBuf {
         .map_or_else(|| base.to_owned(), |working_dir| base.join(working_dir))
 }
 
-/// The directory from which the pipeline of a task was submitted, in the project or a copy of it.
-pub fn base_directory(task: &Task, project: &Path) -> PathBuf {
-    let mut directory = project.to_owned();
-    directory.extend(Path::new(&task.environment.base_dir));
-    directory
-}
-
 /// Whether the supervisor starts the command itself, and so sees every process of the task. Only
 /// then can the task be forked from a warm interpreter, and its workspace be reused.
 pub fn runs_directly(task: &Task) -> bool {

@@ -20,7 +20,6 @@ use super::secret_grants::HostSecrets;
 use super::secrets::TaskSecrets;
 use crate::limits::{CACHED_SECRETS_BYTES_MAX, MASKS_BYTES_MAX};
 use crate::run_as;
-use crate::task::location::base_directory;
 
 pub const SECRET_FAILURES: &str = "dagmar_worker_secret_failures_total";
 
@@ -182,7 +181,7 @@ impl SecretCache {
             command
                 .env_clear()
                 .envs(variables.iter().cloned())
-                .current_dir(base_directory(task, directory));
+                .current_dir(directory.join(&task.environment.base_dir));
             command
         };
         for (source, names) in self.to_fetch(task) {
