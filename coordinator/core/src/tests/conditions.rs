@@ -75,7 +75,7 @@ fn an_upstream_failure_ends_where_a_handler_rejoins_the_chain() {
         task("b").when("no"),
         task("c").when("b is Skipped"),
     ];
-    check(&steps, &["a"], "a✗ h✓ b– c✓, run ✓");
+    check(&steps, &["a"], "a✗ b– c✓ h✓, run ✓");
 }
 
 #[test]
