@@ -370,7 +370,10 @@ fn a_uv_lock_needs_uv() {
 
 /// Starts a cluster in a directory that also gets its environments, and returns its address.
 fn start_cluster(directory: &TestProject) -> String {
-    assert_success(dagmar_with(directory, directory, &["dev", "--detach"]));
+    let mut command = directory.command(&["dev", "--detach"]);
+    command.env("HOME", directory.path(""));
+    assert_success(RunningCommand::start(command).wait());
+
     let variables = directory.dagmar(&["dev", "env"]).out;
     let address = variables
         .lines()

@@ -36,11 +36,14 @@ FLOW = """
 
 
 def load(project: Project, file: str, **request: Any) -> Any:
-    defaults = {"name": "", "module": "", "search_path": None}
+    defaults = {"name": "", "module": "", "search_path": None, "directory": ""}
     request = {"parameters": {}, "pickled": [], "inherited": [], "variables": {}, **request}
     project.write(".exchange/request.json", json.dumps({**defaults, "file": file, **request}))
     project.python(SDK / "src/dagmar/client/load.py", ".exchange", env={"PYTHONPATH": ""})
-    return json.loads(project.read(".exchange/reply.json"))
+    reply = json.loads(project.read(".exchange/reply.json"))
+    if "document" in reply:
+        reply["document"] = reply["document"].partition("\n# dagmar-imports: ")[0]
+    return reply
 
 
 def imports(reply: Any) -> tuple[str, str | None]:

@@ -23,7 +23,6 @@ class TaskKeys(TypedDict, total=False):
     timeout: Duration
     idempotent: bool
     exclusive: bool
-    keep: Sequence[str]
     cache: bool | Mapping[str, Any]
     trace: bool
     varies: Sequence[str]
