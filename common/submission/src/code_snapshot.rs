@@ -12,6 +12,7 @@ use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
 use dagmar_common::graph::{self, Function, Graph, PYTHON_PATH_VARIABLE, TaskCommand};
 use dagmar_common::ids::Digest;
+use dagmar_common::project_path;
 use dagmar_common::record::CodeIdentity;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
@@ -54,7 +55,45 @@ impl CodeSnapshot {
     ) -> Result<CodeSnapshot, Error> {
         let graph =
             graph::decode(graph).map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-        CodeSnapshot::list_without(&Exclusions::of(project, &graph, context))
+        let snapshot = CodeSnapshot::list_without(&Exclusions::of(project, &graph, context))?;
+        snapshot.check_python_path(&graph, &context.base_dir)?;
+        Ok(snapshot)
+    }
+
+    /// Refuses a passed `PYTHONPATH` with which steps would import the originals of these files.
+    fn check_python_path(&self, graph: &Graph, base_dir: &str) -> Result<(), Error> {
+        let passed = graph.passed_variables().unwrap_or_default();
+        for entry in passed.value("PYTHONPATH").unwrap_or_default().split(':') {
+            let Some(inside) = self.copy_of(Path::new(entry)) else {
+                continue;
+            };
+            let mut relative = project_path::from_directory(base_dir, &inside.to_string_lossy());
+            if relative.is_empty() {
+                relative.push('.');
+            }
+
+            let message = "`pass_env` passes a PYTHONPATH that points into the working tree";
+            return Err(Error::new(Code::Usage, message)
+                .with_detail("steps run in a copy of the project, and would not import its code")
+                .with_help(format!(
+                    "in PYTHONPATH, replace {} with the path from the step's directory: {}",
+                    shell_quote(entry),
+                    shell_quote(&relative)
+                )));
+        }
+        Ok(())
+    }
+
+    /// Where the snapshot has the file or directory that an absolute path names.
+    fn copy_of(&self, original: &Path) -> Option<PathBuf> {
+        if !original.is_absolute() {
+            return None;
+        }
+        let root = self.root.canonicalize().ok()?;
+        let resolved = original.canonicalize().ok()?;
+        let inside = resolved.strip_prefix(root).ok()?;
+        let is_copied = self.paths.iter().any(|(path, _)| path.starts_with(inside));
+        is_copied.then(|| inside.to_owned())
     }
 
     fn list_without(exclusions: &Exclusions<'_>) -> Result<CodeSnapshot, Error> {

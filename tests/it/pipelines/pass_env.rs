@@ -226,3 +226,33 @@ json.dump({"protocol": 1, "result": {"command": command}}, sys.stdout)
     dagmar(&project, &shell, "retry r --original --step a");
     assert_eq!(logs(&project, "r/a"), "large none own2 own own");
 }
+
+#[test]
+fn a_step_in_a_copy_never_imports_from_the_working_tree() {
+    let cluster = Cluster::with(
+        "name: fit
+pass_env: [PYTHONPATH]
+steps: {a: {command: lib.f, command_type: python}}",
+    );
+    let project = &cluster.project;
+    let on = format!("--on {}", cluster.address);
+    let deploy = format!("deploy {on}");
+    project.write("src/lib.py", "def f(): print('recorded')");
+
+    let absolute = format!("/other:{}", project.path("src").display());
+    for line in ["run --isolated", deploy.as_str()] {
+        let mut command = project.command(&Vec::from_iter(line.split(' ')));
+        command.env("PYTHONPATH", &absolute);
+        let output = RunningCommand::start(command).wait();
+        assert_ne!(output.code, Some(0), "{line}");
+        assert!(output.err.contains("directory: src"), "{}", output.err);
+    }
+    dagmar(project, &[("PYTHONPATH", "/other:src")], &deploy);
+    dagmar(project, &[("PYTHONPATH", &*absolute)], "run --run-id r");
+
+    project.write("src/lib.py", "def f(): print('edited')");
+    dagmar(project, &[], &format!("run fit {on}"));
+    assert_eq!(logs(project, &format!("@latest/a {on}")), "recorded");
+    dagmar(project, &[], "retry r --original --step a");
+    assert_eq!(logs(project, "r/a"), "recorded");
+}
