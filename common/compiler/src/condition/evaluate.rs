@@ -90,18 +90,19 @@ impl Default for ConditionEvaluator {
 
 impl ConditionEvaluator {
     /// Whether a step is skipped without evaluating its expression, because that reads a step in
-    /// the state `upstream_failed` and does not name the state. A finalizer is never blocked.
+    /// the state `upstream_failed` without testing it for that. A finalizer is never blocked.
     pub fn is_blocked(&mut self, when: &str, states: &[(String, StepState)]) -> bool {
         let Ok(Parsed { references, .. }) = self.program(when) else {
             return false;
         };
         let is_finalizer = references.calls_always || references.calls_failure;
-        if is_finalizer || references.names_upstream_failed {
+        if is_finalizer {
             return false;
         }
+        let tested = &references.tested_for_upstream_failure;
         states
             .iter()
-            .any(|(_, state)| *state == StepState::UpstreamFailed)
+            .any(|(name, state)| *state == StepState::UpstreamFailed && !tested.contains(name))
     }
 
     /// Evaluates an expression, or explains why that failed.
@@ -162,9 +163,10 @@ fn evaluate(
 
     let mut states: HashMap<Key, Value> = HashMap::new();
     for (name, state) in bindings.states {
+        let is_tested = references.tested_for_upstream_failure.contains(name);
         let visible = match *state {
             // Only a finalizer gets here; see `ConditionEvaluator::is_blocked`.
-            StepState::UpstreamFailed if !references.names_upstream_failed => StepState::Skipped,
+            StepState::UpstreamFailed if !is_tested => StepState::Skipped,
             other => other,
         };
         let state = Value::from(visible.name());

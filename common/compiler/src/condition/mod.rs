@@ -46,8 +46,8 @@ pub(crate) struct References {
     pub uses_all_parameters: bool,
     pub calls_failure: bool,
     pub calls_always: bool,
-    /// Whether the string `upstream_failed` occurs as a value.
-    pub names_upstream_failed: bool,
+    /// Steps whose states are compared with the string `upstream_failed`.
+    pub tested_for_upstream_failure: BTreeSet<String>,
 }
 
 /// A validated expression.
@@ -161,17 +161,24 @@ fn explain_errors(text: &str, errors: &ParseErrors) -> ConditionError {
 struct ReferenceCollector<'a> {
     references: References,
     /// The loop variables in scope.
-    bound: Vec<&'a str>,
+    bound: Vec<LoopVariable<'a>>,
+}
+
+struct LoopVariable<'a> {
+    name: &'a str,
+    range: Operands<'a>,
+}
+
+/// What a comparison reads directly, in a list or through a loop variable.
+#[derive(Default)]
+struct Operands<'a> {
+    steps: BTreeSet<&'a str>,
+    has_upstream_failed: bool,
 }
 
 impl<'a> ReferenceCollector<'a> {
     fn walk(&mut self, expression: &'a IdedExpr) -> Result<(), ConditionError> {
         match &expression.expr {
-            Expr::Literal(LiteralValue::String(text)) => {
-                self.references.names_upstream_failed |=
-                    text.inner() == StepState::UpstreamFailed.name();
-                Ok(())
-            }
             Expr::Unspecified | Expr::Literal(_) => Ok(()),
             Expr::Ident(name) => self.visit_identifier(name),
             Expr::Select(select) => match member(expression) {
@@ -212,8 +219,8 @@ impl<'a> ReferenceCollector<'a> {
                 }
             }
         }
-        if matches!(function, EQUALS | NOT_EQUALS | IN) && call.args.iter().any(is_state) {
-            check_state_names(&call.args)?;
+        if matches!(function, EQUALS | NOT_EQUALS | IN) {
+            self.visit_comparison(&call.args)?;
         }
 
         if let Some(target) = &call.target {
@@ -230,9 +237,13 @@ impl<'a> ReferenceCollector<'a> {
         self.walk(&comprehension.accu_init)?;
 
         let outer_len = self.bound.len();
-        self.bound.push(comprehension.iter_var.as_str());
-        self.bound.push(comprehension.accu_var.as_str());
-        self.bound.extend(comprehension.iter_var2.as_deref());
+        let mut range = Operands::default();
+        self.add_operand(&comprehension.iter_range, &mut range);
+        self.bind(&comprehension.iter_var, range);
+        self.bind(&comprehension.accu_var, Operands::default());
+        if let Some(name) = &comprehension.iter_var2 {
+            self.bind(name, Operands::default());
+        }
 
         let inside = [
             &comprehension.loop_cond,
@@ -264,6 +275,50 @@ impl<'a> ReferenceCollector<'a> {
         Ok(())
     }
 
+    fn bind(&mut self, name: &'a str, range: Operands<'a>) {
+        self.bound.push(LoopVariable { name, range });
+    }
+
+    fn loop_variable(&self, name: &str) -> Option<&LoopVariable<'a>> {
+        self.bound.iter().rfind(|variable| variable.name == name)
+    }
+
+    fn visit_comparison(&mut self, sides: &'a [IdedExpr]) -> Result<(), ConditionError> {
+        if sides.iter().any(|side| step_of_state(side).is_some()) {
+            check_state_names(sides)?;
+        }
+
+        let mut operands = Operands::default();
+        for side in sides {
+            self.add_operand(side, &mut operands);
+        }
+        if operands.has_upstream_failed {
+            let steps = operands.steps.into_iter().map(str::to_owned);
+            self.references.tested_for_upstream_failure.extend(steps);
+        }
+        Ok(())
+    }
+
+    fn add_operand(&self, expression: &'a IdedExpr, operands: &mut Operands<'a>) {
+        match &expression.expr {
+            Expr::Literal(LiteralValue::String(text)) => {
+                operands.has_upstream_failed |= text.inner() == StepState::UpstreamFailed.name();
+            }
+            Expr::List(list) => {
+                for element in &list.elements {
+                    self.add_operand(element, operands);
+                }
+            }
+            Expr::Ident(name) => {
+                if let Some(LoopVariable { range, .. }) = self.loop_variable(name) {
+                    operands.steps.extend(range.steps.iter().copied());
+                    operands.has_upstream_failed |= range.has_upstream_failed;
+                }
+            }
+            _ => operands.steps.extend(step_of_state(expression)),
+        }
+    }
+
     fn visit_member(&mut self, base: &str, name: &str) -> Result<(), ConditionError> {
         if base == STEPS {
             let step = name.to_owned();
@@ -274,7 +329,7 @@ impl<'a> ReferenceCollector<'a> {
     }
 
     fn visit_identifier(&mut self, name: &str) -> Result<(), ConditionError> {
-        if name.starts_with('@') || self.bound.contains(&name) || TYPES.contains(&name) {
+        if name.starts_with('@') || self.loop_variable(name).is_some() || TYPES.contains(&name) {
             return Ok(());
         }
         if name == PARAMETERS {
@@ -316,12 +371,13 @@ fn member(expression: &IdedExpr) -> Option<(&str, &str)> {
     }
 }
 
-/// Whether an expression is `steps.NAME.state`.
-fn is_state(expression: &IdedExpr) -> bool {
+/// The name in `steps.NAME.state`.
+fn step_of_state(expression: &IdedExpr) -> Option<&str> {
     let Expr::Select(select) = &expression.expr else {
-        return false;
+        return None;
     };
-    select.field == "state" && matches!(member(&select.operand), Some((STEPS, _)))
+    let (base, name) = member(&select.operand)?;
+    (base == STEPS && select.field == "state").then_some(name)
 }
 
 /// Rejects a comparison with a state that no step can have.
