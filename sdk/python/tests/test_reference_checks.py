@@ -73,6 +73,7 @@ def define(directory: Path, body: str) -> None:
         ("model = Model().options(cpus=1)\nmodel(1) is True", "model(1) is True"),
         ("ok = dg.catch(check, False)\nok is False", "ok is False"),
         ("oks = [check(n) for n in (1, 2)]\nall(ok is True for ok in oks)", "ok is True"),
+        ("for n, ok in zip('a', [check()]): ok is True", "ok is True"),
         ("def local():\n return flag is True\nlocal()", "flag is True"),
         ("dg.cond(flag, lambda: check(), lambda: check(flag is False))", "flag is False"),
     ],
@@ -97,7 +98,38 @@ def test_a_test_of_a_reference_is_refused_at_its_line(tmp_path: Path, body: str,
         "dg.loop(check, flag, max_iterations=2)",
         "@dg.task\ndef local(value):\n return value is True\nlocal(flag)",
         "isinstance([check()], list)",
+        "ok = None\nif dg: ok = check()\nif ok is not None: check(ok)",
+        "last = MISSING\nfor n in (1, 2): last = check(n if last is MISSING else last)",
+        "for kind, ok in zip(Mode, [check(), check()]): choose(kind)",
+        "oks = {}\noks['a'] = check()\noks.get('b') is None, isinstance(oks, dict)",
+        "oks = []\noks.append(check())\noks = [True]\noks[0] is True",
+        "for name, ok in {'a': check()}.items():\n match name:\n  case 'a': check(ok)",
     ],
 )
 def test_a_test_with_the_right_answer_is_accepted(tmp_path: Path, body: str) -> None:
     define(tmp_path, body)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "ok = None\nif dg: ok = check()\nok is True",
+        "ok = None\nif dg: ok = check()\nmatch ok:\n case True: pass",
+        "try: ok = check()\nexcept OSError: ok = None\nok is True",
+        "ok = None\nfor n in (1, 2): ok = check(ok is True)",
+        "ok = None\nwhile ok is None: ok = check(ok is True)",
+        "for n, ok in enumerate([check()]): ok is True",
+        "for pair in zip('a', [check()]): pair[1] is True",
+        "oks = []\nfor n in (1, 2): oks.append(check(n))\nall(ok is True for ok in oks)",
+        "oks = []\noks += [check()]\noks.pop() is False",
+        "oks = {}\noks['a'] = check()\n[ok is True for ok in oks.values()]",
+        "oks = {}\noks.setdefault('a', []).append(flag)\noks['a'][0] is True",
+        "next(map(check, [1])) is True",
+        "choose(**{'mode': mode})",
+        "def first(*oks): return oks[0] is True\nfirst(flag)",
+        "def each(): yield check()\nnext(each()) is True",
+    ],
+)
+def test_whatever_is_made_from_a_reference_may_be_one(tmp_path: Path, body: str) -> None:
+    with pytest.raises(dg.PipelineError, match=r"may test a reference.* == "):
+        define(tmp_path, body)

@@ -14,6 +14,7 @@ from collections import ChainMap
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from enum import Enum
 from functools import lru_cache
 from types import FunctionType, ModuleType
 from typing import Any, Union
@@ -28,6 +29,8 @@ from dagmar.errors import PipelineError
 
 _IN_A_TASK = "test the value in a task, or in a function with `@dg.dynamic`"
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.GeneratorExp, ast.DictComp)
+#: The second iteration of a loop sees what the first has assigned.
+_ITERATIONS = 2
 
 
 @dataclass(frozen=True)
@@ -47,6 +50,11 @@ class _References:
 
 
 @dataclass(frozen=True)
+class _Derived:
+    """Anything else that was made from a reference, and so may be one or contain one."""
+
+
+@dataclass(frozen=True)
 class _Task:
     """A call of it returns a reference of this type."""
 
@@ -58,8 +66,8 @@ class _Object:
     value: Any
 
 
-#: What an expression certainly stands for; None if that is unknown. A definition is local.
-_Known = Union[_Reference, _References, _Task, _Object, syntax.Definition, None]
+#: What an expression stands for; None if that is unknown. A definition is local.
+_Known = Union[_Reference, _References, _Derived, _Task, _Object, syntax.Definition, None]
 _Names = ChainMap[str, _Known]
 
 
@@ -77,17 +85,28 @@ def check(body: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
 class _Arguments:
     positional: list[_Known]
     keywords: dict[str, _Known]
+    #: The positional arguments from the first `*` on, whose positions are unknown.
+    unpacked: list[_Known] = field(default_factory=list)
+
+    def values(self) -> list[_Known]:
+        return [*self.positional, *self.unpacked, *self.keywords.values()]
 
     def bind(self, declared: ast.arguments) -> dict[str, _Known]:
         """The arguments that are references or tasks, by name."""
         names = [it.arg for it in (*declared.posonlyargs, *declared.args)]
         given = dict(zip(names, self.positional))
+        keywords = dict(self.keywords)
+        unpacked = _derived([*self.unpacked, keywords.get("**")])
         for parameter in (*declared.args, *declared.kwonlyargs):
-            given.setdefault(parameter.arg, self.keywords.get(parameter.arg))
+            given.setdefault(parameter.arg, keywords.pop(parameter.arg, unpacked))
+        if declared.vararg:
+            given[declared.vararg.arg] = _derived([*self.positional[len(names) :], *self.unpacked])
+        if declared.kwarg:
+            given[declared.kwarg.arg] = _derived(keywords.values())
         return {
             name: replace(known, is_argument=True) if isinstance(known, _Reference) else known
             for name, known in given.items()
-            if isinstance(known, (_Reference, _References, _Task))
+            if isinstance(known, (_Reference, _References, _Derived, _Task))
         }
 
 
@@ -163,10 +182,16 @@ class _Checker:
             self._assignment(node.targets, node.value, names)
         elif isinstance(node, ast.AnnAssign) and node.value is not None:
             self._assignment([node.target], node.value, names)
+        elif isinstance(node, ast.AugAssign):
+            operands = [self._expression(it, names) for it in (node.target, node.value)]
+            self._store(node.target, _derived(operands), names)
         elif isinstance(node, ast.If):
             self._if(node, names)
         elif isinstance(node, ast.For):
             self._for(node, names)
+        elif isinstance(node, ast.While):
+            for _ in range(_ITERATIONS):
+                self._unordered(node, names)
         elif isinstance(node, ast.With):
             self._block([*node.items, *node.body], names)
         else:
@@ -185,7 +210,30 @@ class _Checker:
         pairs = [pair for target in targets for pair in _assigned_pairs(target, value)]
         assigned = {target: self._expression(source, names) for target, source in pairs}
         for target, known in assigned.items():
-            _assign(target, known, names)
+            self._store(target, known, names)
+
+    def _store(self, target: ast.expr, known: _Known, names: _Names) -> None:
+        _assign(target, known, names)
+        if isinstance(target, (ast.Attribute, ast.Subscript)) and _derived([known]):
+            self._mark_container(target.value, names)
+
+    def _mark_container(self, node: ast.expr, names: _Names) -> None:
+        """Notes that the variable at the start of `node` was given a reference, and may keep it."""
+        while isinstance(node, (ast.Attribute, ast.Subscript, ast.Call)):
+            node = node.func if isinstance(node, ast.Call) else node.value
+        if isinstance(node, ast.Name) and _is_plain_data(self._lookup(node.id, names)):
+            scope = next((it for it in names.maps if node.id in it), names.maps[-1])
+            scope[node.id] = _Derived()
+
+    def _assign_item(self, target: ast.expr, items: ast.expr, names: _Names) -> None:
+        """Keeps the columns of `zip` apart, so that one of plain values can still be tested."""
+        pairs = [(target, items)]
+        if isinstance(items, ast.Call) and _is_one_of(self._expression(items.func, names), zip):
+            columns = _assigned_pairs(target, ast.Tuple(items.args, ast.Load()))
+            pairs = columns if len(columns) > 1 else pairs
+        assigned = {part: self._expression(column, names) for part, column in pairs}
+        for part, known in assigned.items():
+            _assign(part, _item(known), names)
 
     def _if(self, node: ast.If, names: _Names) -> None:
         self._expression(node.test, names)
@@ -197,22 +245,25 @@ class _Checker:
             names[name] = _common([then.get(name), otherwise.get(name)])
 
     def _for(self, node: ast.For, names: _Names) -> None:
-        """Checks the first iteration."""
-        inside = names.new_child()
-        _assign(node.target, _item(self._expression(node.iter, names)), inside)
-        self._block(node.body, inside)
-        for name in _bound_names(node):
-            names[name] = _common([names.get(name), inside.get(name)])
-        self._block(node.orelse, names.new_child())
-        for statement in node.orelse:
-            _forget(statement, names)
+        for _ in range(_ITERATIONS):
+            inside = names.new_child()
+            self._assign_item(node.target, node.iter, inside)
+            self._block(node.body, inside)
+            _merge(inside, names)
+        self._optional_block(node.orelse, names)
 
     def _unordered(self, node: ast.AST, names: _Names) -> None:
         """For any other statement, in which an assignment may come before any part."""
-        _forget(node, names)
+        for name in _bound_names(node):
+            names[name] = _derived([names.get(name)])
         for _, value in ast.iter_fields(node):
             parts = value if isinstance(value, list) else [value]
-            self._block([it for it in parts if isinstance(it, ast.AST)], names.new_child())
+            self._optional_block([it for it in parts if isinstance(it, ast.AST)], names)
+
+    def _optional_block(self, nodes: Iterable[ast.AST], names: _Names) -> None:
+        inside = names.new_child()
+        self._block(nodes, inside)
+        _merge(inside, names)
 
     # Expressions
 
@@ -238,6 +289,8 @@ class _Checker:
         operands = [self._expression(child, names) for child in children]
         if isinstance(node, ast.Compare):
             self._check_identity(node, operands)
+        if isinstance(node, (ast.Yield, ast.YieldFrom)):
+            self._returned.append(_derived(operands))
         return _combined(node, operands)
 
     def _lookup(self, name: str, names: _Names) -> _Known:
@@ -263,17 +316,16 @@ class _Checker:
                 return _describe(getattr(owner.value, node.attr, None))
         if node.attr == "map" and _adds_steps(owner):
             return _Task(list)
-        return None
+        return _derived([owner])
 
     def _comprehension(
         self, node: ast.ListComp | ast.SetComp | ast.GeneratorExp | ast.DictComp, names: _Names
     ) -> _Known:
         for generator in node.generators:
-            _assign(generator.target, _item(self._expression(generator.iter, names)), names)
+            self._assign_item(generator.target, generator.iter, names)
             self._block(generator.ifs, names)
         if isinstance(node, ast.DictComp):
-            self._block([node.key, node.value], names)
-            return None
+            return _derived([self._expression(it, names) for it in (node.key, node.value)])
         return _collection_of(self._expression(node.elt, names))
 
     def _call(self, node: ast.Call, names: _Names) -> _Known:
@@ -288,7 +340,9 @@ class _Checker:
         if isinstance(callee, (ast.FunctionDef, ast.Lambda)):
             return _Checker(self._function, callee, self._search).run(arguments, names)
         if not isinstance(callee, _Object):
-            return None
+            if isinstance(node.func, ast.Attribute) and _derived(arguments.values()):
+                self._mark_container(node.func.value, names)
+            return _derived([callee, *arguments.values()])
         if _is_one_of(callee, isinstance, type, callable, hasattr):
             self._check_inspection(node, callee, arguments.positional)
             return None
@@ -305,10 +359,10 @@ class _Checker:
 
     def _arguments(self, node: ast.Call, names: _Names) -> _Arguments:
         positional = [self._expression(argument, names) for argument in node.args]
+        keywords = {it.arg or "**": self._expression(it.value, names) for it in node.keywords}
         for index, argument in enumerate(node.args):
             if isinstance(argument, ast.Starred):
-                del positional[index:]
-        keywords = {it.arg or "**": self._expression(it.value, names) for it in node.keywords}
+                return _Arguments(positional[:index], keywords, positional[index:])
         return _Arguments(positional, keywords)
 
     # The tests
@@ -321,9 +375,11 @@ class _Checker:
             for own, other in ((index, index + 1), (index + 1, index)):
                 known = operands[own]
                 if isinstance(known, _Reference) and _may_be(known, operands[other]):
-                    sign = "==" if isinstance(operator, ast.Is) else "!="
-                    test = f"{ast.unparse(sides[own])} {sign} {ast.unparse(sides[other])}"
+                    test = _equality(sides[own], operator, sides[other])
                     self._refuse(node, sides[own], _branch_advice(test, known))
+                if isinstance(known, _Derived) and _is_tested_value(operands[other]):
+                    test = _equality(sides[own], operator, sides[other])
+                    self._refuse_derived(node, sides[own], test)
 
     def _check_inspection(self, node: ast.Call, callee: _Object, arguments: list[_Known]) -> None:
         if not arguments or not isinstance(arguments[0], _Reference):
@@ -336,15 +392,25 @@ class _Checker:
             if isinstance(known := self._expression(subject, names), _Reference):
                 advice = _branch_advice(f"{ast.unparse(subject)} == ...", known)
                 self._refuse(node, subject, advice)
+            if isinstance(known, _Derived) and syntax.has_boolean_pattern(node):
+                self._refuse_derived(node, subject, f"{ast.unparse(subject)} == ...")
 
     def _refuse(self, test: ast.AST, reference: ast.expr, advice: str) -> None:
+        reason = f"`{ast.unparse(reference)}` has no value until the pipeline runs"
+        self._raise(test, reference, f"tests a reference, because {reason}; {advice}")
+
+    def _refuse_derived(self, test: ast.AST, value: ast.expr, equality: str) -> None:
+        problem = (
+            "may test a reference, which has no value until the pipeline runs; write"
+            f" `{equality}`, which suits both a plain value and `dg.when` or `dg.cond`"
+        )
+        self._raise(test, value, problem)
+
+    def _raise(self, test: ast.AST, reference: ast.expr, problem: str) -> None:
         """Raises from a frame at the user's line, like an error of the body itself."""
         if not self._search.is_reporting:
             return
-        error = PipelineError(
-            f"`{ast.unparse(test).splitlines()[0]}` tests a reference, because"
-            f" `{ast.unparse(reference)}` has no value until the pipeline runs; {advice}"
-        )
+        error = PipelineError(f"`{ast.unparse(test).splitlines()[0]}` {problem}")
         own = self._function.__code__
         code = compile("\n" * (reference.lineno - 1) + "raise error", own.co_filename, "exec")
         exec(code.replace(co_name=own.co_name), {"error": error})
@@ -356,6 +422,18 @@ def _narrows_type(asserted: ast.expr) -> bool:
         return False
     other = asserted.comparators[0]
     return isinstance(other, ast.Constant) and other.value is None
+
+
+def _equality(left: ast.expr, identity: ast.cmpop, right: ast.expr) -> str:
+    sign = "==" if isinstance(identity, ast.Is) else "!="
+    return f"{ast.unparse(left)} {sign} {ast.unparse(right)}"
+
+
+def _is_tested_value(other: _Known) -> bool:
+    """Whether `x is other` asks for the value of `x`, and not whether or what it was assigned."""
+    if isinstance(other, _Object):
+        return isinstance(other.value, (bool, Enum))
+    return other is None
 
 
 def _branch_advice(test: str, reference: _Reference) -> str:
@@ -425,6 +503,12 @@ def _adds_steps(known: _Known) -> bool:
     )
 
 
+def _is_plain_data(known: _Known) -> bool:
+    if not isinstance(known, _Object):
+        return known is None
+    return not (callable(known.value) or issubclass(type(known.value), ModuleType))
+
+
 def _is_script(known: _Object) -> bool:
     return isinstance(known.value, (type(dagmar.shell), type(dagmar.notebook)))
 
@@ -445,7 +529,10 @@ def _call_object(callee: _Object, arguments: _Arguments, search: _Search) -> _Kn
         return _Reference()
     if value is dagmar.cond and isinstance(first, _Reference):
         return _Reference()
-    return None
+    # Whatever is given a task may call it, as `map` does.
+    if any(isinstance(argument, _Task) for argument in arguments.values()):
+        return _Derived()
+    return _derived(arguments.values())
 
 
 def _combined(node: ast.expr, operands: list[_Known]) -> _Known:
@@ -460,20 +547,22 @@ def _combined(node: ast.expr, operands: list[_Known]) -> _Known:
             return _Object(objects)
     if isinstance(node, (ast.List, ast.Tuple)):
         return _collection_of(_common(operands))
-    if not any(isinstance(operand, _Reference) for operand in operands):
+    if isinstance(node, ast.Compare) and isinstance(node.ops[0], (ast.Is, ast.IsNot)):
         return None
+    if not any(isinstance(operand, _Reference) for operand in operands):
+        return _derived(operands)
     if isinstance(node, ast.UnaryOp):
         return operands[0]
     if isinstance(node, ast.BinOp):
         return _Reference(hints.operation("add", _hint(operands[0]), _hint(operands[1])))
-    if isinstance(node, ast.Compare) and not isinstance(node.ops[0], (ast.Is, ast.IsNot)):
+    if isinstance(node, ast.Compare):
         return _Reference(hints.operation("eq", _hint(operands[0]), _hint(operands[1])))
-    return None
+    return _Derived()
 
 
 def _subscript(node: ast.Subscript, owner: _Known, key: _Known) -> _Known:
     if isinstance(node.slice, ast.Slice):
-        return owner if isinstance(owner, (_Reference, _References)) else None
+        return owner if isinstance(owner, (_Reference, _References, _Derived)) else None
     if isinstance(owner, _Reference) and isinstance(key, _Object):
         with suppress(PipelineError):
             return _Reference(hints.subscript(owner.hint, key.value))
@@ -489,11 +578,17 @@ def _hint(known: _Known) -> Any:
 def _item(collection: _Known) -> _Known:
     if isinstance(collection, _Reference):
         return _Reference(hints.item(collection.hint))
-    return collection.item if isinstance(collection, _References) else None
+    return collection.item if isinstance(collection, _References) else _derived([collection])
 
 
 def _collection_of(item: _Known) -> _Known:
-    return _References(item) if isinstance(item, _Reference) else None
+    return _References(item) if isinstance(item, _Reference) else _derived([item])
+
+
+def _derived(sources: Iterable[_Known]) -> _Known:
+    """What is known about a value that is made from these in an unknown way."""
+    has_reference = any(isinstance(it, (_Reference, _References, _Derived)) for it in sources)
+    return _Derived() if has_reference else None
 
 
 def _common(alternatives: Sequence[_Known]) -> _Known:
@@ -504,7 +599,7 @@ def _common(alternatives: Sequence[_Known]) -> _Known:
         return alternatives[0]
     references = [known for known in alternatives if isinstance(known, _Reference)]
     if len(references) < len(alternatives):
-        return None
+        return _derived(alternatives)
     types = [it.hint for it in references] + [
         it.default_type for it in references if it.default_type
     ]
@@ -533,8 +628,16 @@ def _assign(target: ast.expr, known: _Known, names: _Names) -> None:
                 _assign(part, _Reference(elements[index]), names)
             else:
                 _assign(part, _item(known), names)
+    elif isinstance(target, ast.Starred):
+        _assign(target.value, _derived([known]), names)
     else:
         _forget(target, names)
+
+
+def _merge(inside: _Names, names: _Names) -> None:
+    """Adds the assignments of a block that may not have run."""
+    for name, known in inside.maps[0].items():
+        names[name] = _common([names.get(name), known])
 
 
 def _forget(node: ast.AST, names: _Names) -> None:

@@ -71,6 +71,12 @@ def matched_expressions(node: ast.AST) -> Iterator[ast.expr]:
             yield from _tested_parts(node.subject, case.pattern)
 
 
+def has_boolean_pattern(match: ast.AST) -> bool:
+    """Whether a `match` statement has the pattern `True` or `False`, which it tests with `is`."""
+    parts = walk(case.pattern for case in getattr(match, "cases", ()))
+    return any(isinstance(it, ast.MatchSingleton) and it.value is not None for it in parts)
+
+
 def _tested_parts(subject: ast.expr, pattern: ast.pattern) -> Iterator[ast.expr]:
     if isinstance(pattern, (ast.MatchAs, ast.MatchStar)) and not getattr(pattern, "pattern", None):
         return
