@@ -440,3 +440,135 @@ fn a_cluster_prefers_the_header_of_a_script_and_keeps_its_environment_after_an_e
         }
     }
 }
+
+#[test]
+fn a_cluster_refuses_a_workspace_member_without_its_lockfile() {
+    let project = uv_project();
+    project.write("member/locked.yaml", UNDECLARED_STEPS);
+    project.write(
+        "member/plain.yaml",
+        "python: false\nsteps: {a: {command: 'true'}}",
+    );
+    fs::create_dir(project.path("unlisted")).expect("the directory is writable");
+    project.write("unlisted/pyproject.toml", "");
+    project.write("unlisted/own.yaml", "steps: {a: {command: 'true'}}");
+    let cluster = TestProject::new();
+    let on = start_cluster(&cluster);
+
+    for (directory, file, is_refused) in [
+        ("member", "locked.yaml", true),
+        ("member", "plain.yaml", false),
+        ("unlisted", "own.yaml", false),
+        ("", "member/locked.yaml", false),
+    ] {
+        let mut command = project.command(&["run", file, "--on", &on]);
+        command.current_dir(project.path(directory));
+        let output = RunningCommand::start(command).wait();
+        assert_eq!(output.code != Some(0), is_refused, "{output:?}");
+        assert_eq!(output.err.contains("../uv.lock"), is_refused, "{output:?}");
+    }
+}
+
+/// Requires one version of `tiny` in every kind of file.
+fn require_tiny(project: &TestProject, index: &TestProject, version: &str) {
+    require_program("uv", "uv");
+    publish_tiny(index, version);
+    let wheel = index.path(&format!("tiny-{version}-py3-none-any.whl"));
+    let requirement = format!("tiny @ file://{}", wheel.display());
+    project.write("requirements.txt", &requirement);
+    project.write("including.txt", "-r ./requirements.txt");
+    project.write("ignored.txt", &requirement);
+    project.write(".gitignore", "ignored.txt\n");
+
+    let dependencies = format!("dependencies = ['{requirement}']");
+    project.write(
+        "header.py",
+        &format!("# /// script\n# {dependencies}\n# ///\n"),
+    );
+    project.write(
+        "same.py",
+        &format!("# /// script\n# dependencies = []\n# ///\nx = {version}"),
+    );
+    project.write(
+        "pyproject.toml",
+        &format!("[project]\nname = 'app'\nversion = '1'\n{dependencies}"),
+    );
+    let locked = Command::new("uv")
+        .args(["lock", "--offline"])
+        .current_dir(project.path(""))
+        .output();
+    stdout_of(&locked.expect("there is a uv"));
+}
+
+const DECLARING_STEPS: &str = "
+steps:
+  listed: {command: 'true', python: {requirements: requirements.txt}}
+  traced: {command: 'true', python: {requirements: requirements.txt}, cache: true}
+  including: {command: 'true', python: {requirements: including.txt}}
+  ignored: {command: 'true', python: {requirements: ignored.txt}}
+  header: {command: 'true', python: {requirements: header.py}}
+  locked: {command: 'true', python: {lockfile: uv.lock}}
+  same: {command: echo ran >> same.log, python: {requirements: same.py}}
+  last:
+    needs: [listed, traced, including, ignored, header, locked, same]
+    command: test -e fixed
+";
+
+#[test]
+fn a_result_is_reused_only_while_its_declared_packages_are_the_same() {
+    let project = TestProject::with(DECLARING_STEPS);
+    let index = TestProject::new();
+    let cache = TestProject::new();
+    require_tiny(&project, &index, "1.0");
+    assert_exit(
+        dagmar_with(&project, &cache, &["run", "--run-id", "old"]),
+        1,
+        &[],
+    );
+
+    require_tiny(&project, &index, "1.1");
+    project.write("fixed", "");
+    assert_success(dagmar_with(
+        &project,
+        &cache,
+        &["run", "--use-cached", "old", "--run-id", "new"],
+    ));
+    assert_success(dagmar_with(&project, &cache, &["retry", "old"]));
+
+    for run in ["old", "new"] {
+        let log = project.run_log(run).expect("the run has a log");
+        for step in [
+            "listed",
+            "traced",
+            "including",
+            "ignored",
+            "header",
+            "locked",
+        ] {
+            let packages = &environment(&log, step)["python"]["packages"];
+            assert_eq!(packages["tiny"], "1.1", "{run}/{step}");
+        }
+    }
+    assert_eq!(project.read("same.log"), "ran\n");
+}
+
+const VERSION_STEP: &str = r#"
+python: {requirements: requirements.txt}
+cache: true
+steps:
+  a:
+    command: python -c 'from importlib.metadata import *; print("v=v" + version("tiny"))' >> $DAGMAR_OUTPUT
+"#;
+
+#[test]
+fn a_reproduction_with_changes_installs_the_declared_packages() {
+    let project = TestProject::with(VERSION_STEP);
+    let index = TestProject::new();
+    let cache = TestProject::new();
+    require_tiny(&project, &index, "1.0");
+    assert_success(dagmar_with(&project, &cache, &["run", "--run-id", "old"]));
+
+    require_tiny(&project, &index, "1.1");
+    let output = dagmar_with(&project, &cache, &["reproduce", "--with-changes", "old"]);
+    assert!(output.out.contains("v1.1"), "{output:?}");
+}

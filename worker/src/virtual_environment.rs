@@ -22,7 +22,7 @@ pub use builder::main;
 use dagmar_common::graph::{PythonEnvironment, PythonPin, Task};
 use dagmar_common::host_environment::PythonInstallation;
 use dagmar_common::ids::Digest;
-use dagmar_common::project_path;
+use dagmar_storage::package_files::{self, INCLUDES_MAX, LIST_BYTES_MAX};
 use dagmar_supervisor::sync::lock;
 use serde::{Deserialize, Serialize};
 
@@ -37,12 +37,6 @@ pub const ARGUMENT: &str = "__virtual-environment";
 
 /// The variable that names an active virtual environment.
 pub const VIRTUAL_ENV: &str = "VIRTUAL_ENV";
-
-/// Larger than a lockfile with the hashes of a thousand packages.
-const LIST_BYTES_MAX: u64 = 16 << 20;
-
-/// The number of files that a list of requirements may include, directly or not.
-const INCLUDES_MAX: usize = 1_000;
 
 /// The file with the version of Python. Only a complete environment has it.
 const VERSION_FILE: &str = "dagmar-python.txt";
@@ -137,8 +131,7 @@ impl VirtualEnvironment {
         let is_locked = !lockfile.is_empty();
         let name = if is_locked { lockfile } else { requirements };
         let base = directory.join(&task.environment.base_dir);
-        let path = project_path::from_root(&task.environment.base_dir, name);
-        let path = (!name.is_empty()).then(|| directory.join(path));
+        let path = package_files::named_by(task).map(|path| directory.join(path));
         let mut text = format!("{version}\n{is_locked}\n{}\n", packages.join("\n"));
         let Requirements {
             file,
@@ -317,7 +310,7 @@ impl Requirements {
         text: &mut String,
     ) -> io::Result<Self> {
         if let Some(path) = &file {
-            if path.extension().is_some_and(|extension| extension == "py") {
+            if package_files::is_script(path) {
                 let script = Script::read(path, text)?;
                 return Ok(Requirements {
                     local: script.local_packages(base),
@@ -372,14 +365,9 @@ fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> 
     }
 
     let content = read_text(file)?;
-    for line in content.lines() {
-        let mut words = line.split([' ', '=']).filter(|word| !word.is_empty());
-        let includes = ["-r", "-c", "--requirement", "--constraint"];
-        if words.next().is_some_and(|word| includes.contains(&word))
-            && let Some(other) = words.next()
-            && depth < 8
-        {
-            add_text(&file.with_file_name(other), text, depth + 1, files)?;
+    if depth < 8 {
+        for included in package_files::includes(file, &content) {
+            add_text(&included, text, depth + 1, files)?;
         }
     }
     text.extend(content.lines().flat_map(|line| [line, "\n"]));

@@ -20,6 +20,7 @@ mod load_budget;
 pub mod log_segments;
 pub mod markers;
 pub mod metered;
+pub mod package_files;
 pub mod prerelease;
 pub mod references;
 pub mod regular_file;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dagmar_api::{Notices, RunService, new_request_id};
 use dagmar_common::context::{ImageDigests, RunContext};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, Graph, PythonEnvironment};
+use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::project_path;
 use dagmar_common::record::Submission;
@@ -100,7 +100,7 @@ impl<'a> SubmissionBuilder<'a> {
 
         let file = source.recorded_file();
         let mut pipeline = match python_packages::declaring_file(self.project.root(), &file) {
-            Some(packages) => self.compile_with_packages(source.clone(), packages)?,
+            Some(packages) => self.compile_with_packages(source.clone(), &packages)?,
             None => source.compile()?,
         };
         let document = source.text.as_deref();
@@ -119,9 +119,11 @@ impl<'a> SubmissionBuilder<'a> {
         defaults.packages_file = Some(path.clone());
         let pipeline = source.compile()?;
 
-        let python = Some(PythonEnvironment::from_packages_file(path));
-        let tasks = graph::decode(&pipeline.graph).unwrap_or_default().tasks;
-        if tasks.iter().any(|task| task.environment.python == python) {
+        let graph = graph::decode(&pipeline.graph).unwrap_or_default();
+        if python_packages::is_used(&graph, &path) {
+            if file.starts_with("../") {
+                return Err(python_packages::outside_project_error(&path));
+            }
             self.notices
                 .info(format!("using the Python packages of {file}"));
         } else if source.is_precompiled() {

@@ -34,6 +34,7 @@ mod retry;
 pub mod run_names;
 pub mod single_step;
 pub mod source;
+mod uv_workspace;
 
 pub use builder::{RunOptions, SubmissionBuilder, local_images, run_context};
 pub use project_dir::{ProjectDir, STATE_DIR};

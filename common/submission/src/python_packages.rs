@@ -6,30 +6,65 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use dagmar_common::context::ClientPython;
-use dagmar_common::graph::Graph;
+use dagmar_common::graph::{CompositeMode, Graph, PythonEnvironment};
 use dagmar_common::host_environment::parse_package_entry;
-use dagmar_common::{project_path, script_metadata};
+use dagmar_common::script_metadata;
+use dagmar_compiler::{DiagnosticCode, Diagnostics};
+use dagmar_storage::package_files::{self, UV_LOCK};
 use dagmar_storage::regular_file;
 use dagmar_storage::tree::stays_inside;
 use serde_json::Value as Json;
 
-const UV_LOCK: &str = "uv.lock";
+use crate::uv_workspace;
+
 const PYTHON_VERSION_FILE: &str = ".python-version";
 
 /// Starts the last line of a document from `sdk/python/src/dagmar/client/imports.py`.
 const IMPORTS_COMMENT: &str = "# dagmar-imports: ";
 
 /// The file that `uv run` would take the packages of a pipeline from: the program itself if it has
-/// a PEP 723 header, or else the project's `uv.lock`. Both names are relative to `root`.
-pub fn declaring_file<'a>(root: &Path, pipeline_file: &'a str) -> Option<&'a str> {
+/// a PEP 723 header, or else a `uv.lock`, which may be above `root`. Both are relative to `root`.
+pub fn declaring_file(root: &Path, pipeline_file: &str) -> Option<String> {
     if pipeline_file.ends_with(".py") {
         let path = Path::new(pipeline_file);
         let inside = path.strip_prefix(root).unwrap_or(path);
         if stays_inside(Path::new(""), inside) && has_header(&root.join(inside)) {
-            return inside.to_str().map(|name| name.trim_start_matches("./"));
+            return Some(inside.to_str()?.trim_start_matches("./").to_owned());
         }
     }
-    root.join(UV_LOCK).is_file().then_some(UV_LOCK)
+    uv_workspace::lockfile(root)
+}
+
+/// Whether a task or a generated section takes its packages from a file.
+pub(crate) fn is_used(graph: &Graph, file: &str) -> bool {
+    for composite in &graph.composites {
+        if let CompositeMode::Dynamic {
+            project_defaults, ..
+        } = &composite.mode
+            && project_defaults.packages_file.as_deref() == Some(file)
+        {
+            return true;
+        }
+    }
+    let python = Some(PythonEnvironment::from_packages_file(file.to_owned()));
+    graph
+        .tasks
+        .iter()
+        .any(|task| task.environment.python == python)
+}
+
+/// The error for a `uv.lock` above the project, which no worker would get.
+pub(crate) fn outside_project_error(lockfile: &str) -> Diagnostics {
+    let directory = lockfile.trim_end_matches(UV_LOCK);
+    let message = format!(
+        "{lockfile} has the Python packages of this project, but is outside of it, so a cluster \
+         would not get it"
+    );
+    let help = format!(
+        "submit the pipeline from {directory}, which uploads the whole uv workspace; or set \
+         `python: false` to use the packages of the workers"
+    );
+    Diagnostics::file_error(DiagnosticCode::File, message, Some(help))
 }
 
 fn has_header(script: &Path) -> bool {
@@ -40,18 +75,12 @@ fn has_header(script: &Path) -> bool {
 /// The files from which uv builds the environments of a graph. Projects often keep them out of git.
 pub(crate) fn uv_files(graph: &Graph) -> BTreeSet<PathBuf> {
     let mut files = BTreeSet::new();
-    for task in &graph.tasks {
-        let Some(python) = &task.environment.python else {
-            continue;
-        };
-        let base_dir = &task.environment.base_dir;
-        if Path::new(&python.lockfile).ends_with(UV_LOCK) {
-            let lockfile = PathBuf::from(project_path::from_root(base_dir, &python.lockfile));
-            files.insert(lockfile.with_file_name(PYTHON_VERSION_FILE));
-            files.insert(lockfile);
-        } else if python.requirements.ends_with(".py") {
-            let script = project_path::from_root(base_dir, &python.requirements);
-            files.insert(format!("{script}.lock").into());
+    for file in graph.tasks.iter().filter_map(package_files::named_by) {
+        if file.ends_with(UV_LOCK) {
+            files.insert(file.with_file_name(PYTHON_VERSION_FILE));
+            files.insert(file);
+        } else if package_files::is_script(&file) {
+            files.insert(package_files::script_lock(&file));
         }
     }
     files

@@ -25,6 +25,7 @@ mod listing;
 pub mod logs;
 pub mod metrics;
 pub mod overview;
+mod package_check;
 mod paging;
 mod path_owner;
 pub mod python_mismatch;

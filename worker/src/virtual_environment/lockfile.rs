@@ -3,14 +3,12 @@
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
+use dagmar_storage::package_files::{UV_LOCK, UV_PROJECT_FILES};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::local::{LocalPackage, PackageLink};
 use super::read_text;
-
-/// The files beside a `uv.lock` that decide whether it is current, and which Python it gets.
-const UV_PROJECT_FILES: [&str; 3] = ["pyproject.toml", "uv.toml", ".python-version"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockFormat {
@@ -23,7 +21,7 @@ impl LockFormat {
     /// Both formats prescribe the name of their file. None: a list of requirements.
     pub fn of(file: &Path) -> Option<LockFormat> {
         let name = file.file_name()?.to_str()?;
-        if name == "uv.lock" {
+        if name == UV_LOCK {
             return Some(LockFormat::Uv);
         }
         (name.starts_with("pylock.") && name.ends_with(".toml")).then_some(LockFormat::Pylock)

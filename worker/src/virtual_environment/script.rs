@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::script_metadata;
+use dagmar_storage::package_files::script_lock;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
@@ -56,7 +57,7 @@ impl Script {
         let metadata = script_metadata::extract(&read_text(path)?)
             .ok_or_else(|| io::Error::other("it has no `# /// script` header"))?;
         let mut header: Header = toml::from_str(&metadata).map_err(io::Error::other)?;
-        let lock = match read_text(&path.with_added_extension("lock")) {
+        let lock = match read_text(&script_lock(path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             lock => Some(lock?),
         };

@@ -101,7 +101,7 @@ impl Diagnostics {
     }
 
     /// An error about a file as a whole.
-    pub(crate) fn file_error(code: DiagnosticCode, message: String, help: Option<String>) -> Self {
+    pub fn file_error(code: DiagnosticCode, message: String, help: Option<String>) -> Self {
         let source = Source::new("", "");
         let mut report = Report::new(&source);
         report.error(code, None, message).help_if(help);

@@ -33,6 +33,7 @@ use project_files::ProjectFiles;
 pub(crate) use report::report;
 
 use crate::archive::Archive;
+use crate::package_check::PackageCheck;
 use crate::recorded_run::RecordedRun;
 use crate::retry::not_ended_error;
 use crate::{RunBackend, RunLaunch, code_snapshots, environments, images};
@@ -89,7 +90,10 @@ pub(crate) fn reproduce(
     let mut graph = submission.decode_graph()?;
     remove_tracking(&mut graph, &submission.context);
     replayed_results::replay_waits(&mut graph, &reproduction, backend.working_tree().is_none());
-    let recorded = replayed_results::collect(&archive, &recording, &graph, &reproduction)?;
+    let snapshot = recording.snapshots().get(submission.context.snapshot())?;
+    let packages = PackageCheck::new(backend, &recording, snapshot.as_deref());
+    let recorded =
+        replayed_results::collect(&archive, &recording, &graph, &reproduction, packages)?;
     reproduction.recorded_results = Some(store_results(backend, &recorded)?);
 
     mark_as_reproduction(&mut submission.context, reproduction);

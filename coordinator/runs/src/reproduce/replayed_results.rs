@@ -18,6 +18,7 @@ use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
 use super::remove_tracking;
 use crate::archive::Archive;
 use crate::images;
+use crate::package_check::PackageCheck;
 use crate::recorded_run::RecordedRun;
 
 /// Turns approvals, waits and child runs into tasks that repeat the recorded results. On a
@@ -68,6 +69,7 @@ pub(super) fn collect(
     recording: &RecordedRun<'_>,
     graph: &Graph,
     reproduction: &Reproduction,
+    mut packages: PackageCheck<'_>,
 ) -> Result<RecordedResults, Error> {
     let record = &recording.record;
     let steps = recording.steps()?;
@@ -109,6 +111,11 @@ pub(super) fn collect(
             .collect();
         step.is_redefined =
             reproduction.with_changes && is_redefined([&recorded_graph, graph], node);
+        if reproduction.with_changes
+            && let Some(task) = task
+        {
+            step.is_redefined |= !packages.compare(node, task)?.is_empty();
+        }
         results.steps.insert(node.path.clone(), step);
     }
 

@@ -1,7 +1,8 @@
 //! Finds the steps of an archived run whose definition or inputs differ in a submission.
 //!
 //! A step with a trace is judged by it. For any other step nothing is guessed: only its definition
-//! and its values count, and the project files that have changed are listed for the user.
+//! and its values count, and the project files that have changed are listed for the user. The
+//! image and the declared Python packages count for both.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -26,15 +27,16 @@ use dagmar_coordinator_core::retry::{
 };
 use dagmar_daemon::clock;
 use dagmar_evaluator::jobs::HashItems;
-use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
     Change, Doubt, FileState, FileView, KeyPart, LiveFiles, Trace, TracedPath,
 };
 use dagmar_storage::tree::Tree;
+use dagmar_storage::{BlobSource, package_files};
 
 use super::trace_check::{CurrentFiles, TraceCheck, TracedAttempt};
 use super::{plan, step_source};
 use crate::images::{self, ImagesByName};
+use crate::package_check::PackageCheck;
 use crate::recorded_run::{
     RecordedRun, Snapshots, WriteIndex, WriteOrigin, period_of, state_of, without_dots,
 };
@@ -49,7 +51,7 @@ const DOUBTS_MAX: usize = 5;
 pub(crate) enum InvalidationScope {
     /// A change of the graph or of the parameters.
     Definitions,
-    /// Also of the step's source, its image or the files in its trace.
+    /// Also of the step's source, its image, its packages or the files in its trace.
     DefinitionsAndInputs,
     /// For a new run: also all else that the cache checks, and the loss of the result. A stub stands
     /// for the step that it replaces.
@@ -110,6 +112,7 @@ pub(crate) fn find(
             Some(tree) => tree.images(graph),
             None => images::moved_on_client(&record.context, context),
         },
+        packages: PackageCheck::new(backend, run, snapshot.as_deref()),
         traces: TraceCheck::new(backend, &files, written, tree.and_then(|tree| tree.salt())),
         snapshot: snapshot.as_deref(),
         snapshots,
@@ -147,6 +150,7 @@ struct StepReview<'a> {
     submission: &'a Submission,
     tree: Option<&'a dyn WorkingTree>,
     images: ImagesByName,
+    packages: PackageCheck<'a>,
     traces: TraceCheck<'a>,
     /// The code snapshot of the submission.
     snapshot: Option<&'a Tree>,
@@ -274,6 +278,7 @@ impl<'a> StepReview<'a> {
         }
 
         let mut reasons = Vec::from_iter(self.changed_image(step, task));
+        reasons.extend(self.changed_packages(step, task)?);
         match &trace {
             Some(trace) => reasons.extend(self.check_trace(step, task, trace, root)?),
             None => match self.changed_source(task, root)? {
@@ -313,6 +318,23 @@ impl<'a> StepReview<'a> {
         let name = task.environment.container.as_ref()?;
         let is_same = self.images.get(name)?.contains(&images::image_of(step)?);
         (!is_same).then(|| PlanReason::ImageChanged(name.clone()))
+    }
+
+    fn changed_packages(
+        &mut self,
+        step: &NodeRecord,
+        task: &Task,
+    ) -> Result<Vec<PlanReason>, Error> {
+        // On a cluster, only workers see the files outside the project.
+        if self.tree.is_none()
+            && let Some(file) = package_files::named_by(task)
+            && file.is_absolute()
+        {
+            self.findings
+                .unchecked
+                .insert(wildcard_path(&step.path), TracedPath::new(file.as_path()));
+        }
+        self.packages.compare(step, task)
     }
 
     fn changed_source(

@@ -5,11 +5,13 @@
 //! `Command::Import`.
 
 pub(crate) mod changes;
+mod checkpoints;
 pub mod plan;
 pub(crate) mod step_source;
 mod trace_check;
 
 use changes::InvalidationScope;
+pub use checkpoints::OutdatedCheckpoints;
 use dagmar_api::{Cancellation, RetryRequest, RetrySource, StartMode, StartedRun, new_request_id};
 use dagmar_common::context::{RunContext, RunDeployment};
 use dagmar_common::error::{Code, Error};
@@ -57,6 +59,7 @@ pub fn retry(
     }
     // It may hold every trace of the run, and the next generation needs the memory.
     drop(next.recorded);
+    next.outdated_checkpoints.discard(backend)?;
 
     let import = ImportedSteps {
         generation: next.generation,
@@ -106,6 +109,7 @@ struct NextGeneration<'a> {
     generation: u32,
     submission: Submission,
     plan: ReusePlan,
+    outdated_checkpoints: OutdatedCheckpoints,
 }
 
 impl<'a> NextGeneration<'a> {
@@ -165,19 +169,27 @@ impl<'a> NextGeneration<'a> {
             tree.check_restore(&recorded, &submission, &plan.steps)?;
         }
 
+        let outdated_checkpoints = OutdatedCheckpoints::of_plan(backend, archive, &plan.steps)?;
         Ok(NextGeneration {
             recorded,
             generation: record.generation + 1,
             submission,
             plan,
+            outdated_checkpoints,
         })
     }
 
     fn describe(&self, listing: Listing) -> v1::RunPlan {
-        v1::RunPlan {
-            generation: self.generation,
-            ..plan::describe(&self.plan, listing)
+        let mut described = plan::describe(&self.plan, listing);
+        described.generation = self.generation;
+
+        let outdated = self.outdated_checkpoints.task_names();
+        for step in &mut described.steps {
+            if outdated.contains(&step.path) {
+                step.reasons.push("discards its checkpoint".to_owned());
+            }
         }
+        described
     }
 }
 
@@ -336,17 +348,28 @@ fn retry_live_steps(backend: &impl RunBackend, request: RetryRequest) -> Result<
         return Err(not_ended_error(run).with_detail("a live run cannot change its pipeline"));
     }
 
-    backend.with_run(run, |access| {
+    let restarted = backend.with_run(run, |access| {
         if let Some(tree) = backend.working_tree() {
             tree.check_live_retry(access.run_log(run)?, &request.selection)?;
         }
+        let outdated = OutdatedCheckpoints::of_live_run(backend, access, run, &request.selection)?;
+        outdated.discard(backend)?;
+
         let by = request
             .submitter
             .as_ref()
             .map(|submitter| submitter.name.as_str());
-        access.retry_steps(run, request.request, request.selection.clone(), by)
+        access.retry_steps(run, request.request, request.selection.clone(), by)?;
+        Ok(outdated.task_names())
     })?;
-    Ok(StartedRun::detached(request.run))
+
+    let mut started = StartedRun::detached(request.run);
+    for task in restarted {
+        started
+            .warnings
+            .push(format!("{task} discards its checkpoint"));
+    }
+    Ok(started)
 }
 
 /// Ends a paused run for its next generation, and returns its archive. The run stays paused if
@@ -377,7 +400,7 @@ fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Er
     let run_log = backend.with_run(run, |access| {
         if access.summary(run)?.state() != RunState::Paused {
             return Err(not_ended_error(run).with_help(format!(
-                "dagmar retry {run} --step NAME    retries a failed step now"
+                "dagmar retry {run} --step NAME    retries a failed step now, from scratch"
             )));
         }
         access.run_log(run)
