@@ -47,14 +47,14 @@ steps:
 }
 
 fn open_gate(project: &TestProject) {
-    File::create(project.sibling_path("gate")).unwrap();
+    File::create(project.path("gate")).unwrap();
 }
 
 /// Runs the pipeline as `r`, and calls `edit` while a step waits. Returns its stderr.
 fn run_with_edit(project: &TestProject, edit: impl FnOnce()) -> String {
     let run = project.start(&["run", "--run-id", "r"]);
     wait_until("a step waits", || {
-        File::open(project.sibling_path("gate.waiting")).ok()
+        File::open(project.path("gate.waiting")).ok()
     });
     edit();
     open_gate(project);
