@@ -56,6 +56,7 @@ export interface UnaryMethods {
     "BlobService/GetUploadOffset": { request: GetUploadOffsetRequest; response: GetUploadOffsetResponse };
     "BlobService/PutCheckpoint": { request: PutCheckpointRequest; response: PutCheckpointResponse };
     "BlobService/GetCheckpoint": { request: GetCheckpointRequest; response: GetCheckpointResponse };
+    "BlobService/RegisterFiles": { request: RegisterFilesRequest; response: RegisterFilesResponse };
     "BlobService/PutCacheEntries": { request: PutCacheEntriesRequest; response: PutCacheEntriesResponse };
     "BlobService/GetCacheEntry": { request: GetCacheEntryRequest; response: GetCacheEntryResponse };
     "BlobService/GetCacheSalt": { request: GetCacheSaltRequest; response: GetCacheSaltResponse };
@@ -403,6 +404,17 @@ export interface components {
             key?: components["schemas"]["Digest"];
             /** @description Required. The tree of its files. */
             tree?: components["schemas"]["Digest"];
+        };
+        /** @description The Python process that has defined a pipeline. */
+        ClientPython: {
+            /** @description Such as `3.12.4`. */
+            version?: string;
+            /** @description The versions of the packages that it had imported, by normalized name. */
+            packages?: {
+                [key: string]: string;
+            };
+            /** @description True if the process is a tool with imports of its own, such as Jupyter or pytest. */
+            includesTools?: boolean;
         };
         /** @description The version of the code that steps ran. */
         CodeIdentity: {
@@ -845,8 +857,10 @@ export interface components {
             name?: string;
         };
         GetCheckpointRequest: {
-            /** @description The SHA-256 of the step and its inputs. */
+            /** @description The SHA-256 of the step's dot path. */
             key?: string;
+            /** @description The step's run. */
+            runId?: string;
         };
         GetCheckpointResponse: {
             /** @description The SHA-256 of the blob that lists the checkpoint's files. Empty if there is no checkpoint. */
@@ -1880,7 +1894,7 @@ export interface components {
         };
         PutCacheEntriesResponse: Record<string, never>;
         PutCheckpointRequest: {
-            /** @description The SHA-256 of the step and its inputs. */
+            /** @description The SHA-256 of the step's dot path. */
             key?: string;
             /** @description The lease number of the attempt. The request is ignored if the recorded checkpoint has a higher one. */
             fence?: number;
@@ -1888,6 +1902,8 @@ export interface components {
             digest?: string;
             /** @description The step's run. The files are deleted with it. */
             runId?: string;
+            /** @description Orders the requests of one lease. */
+            sequence?: number;
         };
         PutCheckpointResponse: Record<string, never>;
         /** @description A pipeline in a Python program, and how the steps of a run import that program. */
@@ -1984,6 +2000,13 @@ export interface components {
             /** @description True if `data` is not output, but stored metrics. They do not count in offsets. */
             isMetrics?: boolean;
         };
+        RegisterFilesRequest: {
+            /** @description The lease number of the attempt. */
+            fence?: number;
+            /** @description The SHA-256 of the root of each tree. */
+            digests?: string[];
+        };
+        RegisterFilesResponse: Record<string, never>;
         /**
          * @description How a Cause relates to the first step whose results differ.
          * @enum {string}
@@ -2366,8 +2389,6 @@ export interface components {
             snapshotTime?: string;
             /** @description The files that `in_place_snapshot` lacks, each with the reason, or why there is no snapshot. For display. */
             snapshotGaps?: string[];
-            /** @description The files of its snapshots that changed in the working tree while the run was live. */
-            projectEdits?: components["schemas"]["ProjectEdit"][];
             /** @description Present if steps run in place, but in a directory that is made for this run. */
             freshDirectory?: components["schemas"]["FreshDirectory"];
             /** @description Present if the run repeats an earlier one, in order to compare the results. */
@@ -2391,6 +2412,14 @@ export interface components {
             namespace?: string;
             /** @description Set by the coordinator: who else has caused the run, through an earlier generation, a parent run or a backfill. */
             otherInitiators?: string[];
+            /** @description For a local run with `pass_env`: the names of the submitter's variables that a step gets only if it lists them. For display. */
+            shellVariables?: string[];
+            /** @description The directory in the project from which the run was submitted; empty for its root. The paths in the pipeline and its configuration start there. The names of files here start at the root. */
+            baseDir?: string;
+            /** @description Present if a Python program has submitted the run to a cluster. */
+            clientPython?: components["schemas"]["ClientPython"];
+            /** @description The files of its snapshots that changed in the working tree while the run was live. */
+            projectEdits?: components["schemas"]["ProjectEdit"][];
         };
         /** @description The deployed pipeline to which a run belongs, and what triggered the run. */
         RunDeployment: {
@@ -2781,6 +2810,10 @@ export interface components {
             transferred?: components["schemas"]["TransferredSteps"];
             /** @description For a submission above the limit of 4 MiB: the SHA-256 of an uploaded blob that holds a `SubmitRunRequest` with its `graph`, `pipeline`, `parameters` and `transferred`. Leave those empty here. */
             blob?: string;
+            /** @description With `pipeline`: the values of the variables that it lists under `pass_env`. The others are not set. They are recorded in clear text. */
+            passEnv?: {
+                [key: string]: string;
+            };
         };
         SubmitRunResponse: {
             /** @description The id of the run, including any suffix that was added. */
@@ -2979,6 +3012,7 @@ export type Cause = components['schemas']['Cause'];
 export type CauseKind = components['schemas']['CauseKind'];
 export type ChangesMissed = components['schemas']['ChangesMissed'];
 export type Checkpoint = components['schemas']['Checkpoint'];
+export type ClientPython = components['schemas']['ClientPython'];
 export type CodeIdentity = components['schemas']['CodeIdentity'];
 export type CollectGarbageRequest = components['schemas']['CollectGarbageRequest'];
 export type CollectGarbageResponse = components['schemas']['CollectGarbageResponse'];
@@ -3162,6 +3196,8 @@ export type ReadArtifactRequest = components['schemas']['ReadArtifactRequest'];
 export type ReadArtifactResponse = components['schemas']['ReadArtifactResponse'];
 export type ReadLogsRequest = components['schemas']['ReadLogsRequest'];
 export type ReadLogsResponse = components['schemas']['ReadLogsResponse'];
+export type RegisterFilesRequest = components['schemas']['RegisterFilesRequest'];
+export type RegisterFilesResponse = components['schemas']['RegisterFilesResponse'];
 export type Relevance = components['schemas']['Relevance'];
 export type Removal = components['schemas']['Removal'];
 export type RemoveCoordinatorRequest = components['schemas']['RemoveCoordinatorRequest'];
