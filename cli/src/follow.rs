@@ -199,6 +199,7 @@ pub fn wait(
         ran_in_place: false,
         may_use_cache: true,
         may_fork: true,
+        may_have_restored: true,
         warnings: Vec::new(),
     };
     report_end(session, completion, options, display.has_listed_failures)

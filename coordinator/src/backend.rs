@@ -21,6 +21,7 @@ use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch};
+use dagmar_storage::checkpoint::CheckpointStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::blobs::{ClusterBlobs, RunStartGuard};
@@ -173,6 +174,10 @@ impl RunBackend for ClusterBackend {
         self.live
             .workers_of(move |namespace| *namespace == own)
             .map(Some)
+    }
+
+    fn checkpoint_store(&self) -> Result<&dyn CheckpointStore, Error> {
+        Ok(&self.blobs)
     }
 
     fn contains(&self, run: &RunId) -> Result<bool, Error> {

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use dagmar_api::{CompletedRun, RunLog};
 use dagmar_common::error::Error;
@@ -27,6 +27,8 @@ pub fn archive(
     recorded_code::apply(live.dir(), &mut run_log.record.context)?;
     let lost = Arc::new(AtomicU64::new(0));
     run_log.entries = logs::with_locations(run_log.entries, live.logs(), lost.clone());
+    let has_restored = Arc::new(AtomicBool::new(false));
+    run_log.entries = crate::checkpoints::note_restores(run_log.entries, has_restored.clone());
     let context = run_log.record.context.clone();
     let pipeline = context.pipeline().to_owned();
     let history = project.history();
@@ -68,6 +70,7 @@ pub fn archive(
         ran_in_place,
         may_use_cache,
         may_fork,
+        may_have_restored: has_restored.load(Ordering::Relaxed),
         warnings,
     })
 }

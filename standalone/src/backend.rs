@@ -25,6 +25,7 @@ use dagmar_runs::{
     data_parameters,
 };
 use dagmar_storage::BlobStore;
+use dagmar_storage::checkpoint::CheckpointStore;
 use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
 
 use crate::foreground::{self, FirstCommand};
@@ -252,6 +253,10 @@ impl RunBackend for StandaloneBackend {
                 .ok_or_else(|| not_found(run))
                 .map(Some),
         }
+    }
+
+    fn checkpoint_store(&self) -> Result<&dyn CheckpointStore, Error> {
+        Ok(self.catalog()?)
     }
 
     fn contains(&self, run: &RunId) -> Result<bool, Error> {

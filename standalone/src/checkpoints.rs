@@ -1,11 +1,16 @@
 //! The checkpoints that the runs of a directory have saved.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::RunLogEntry;
 use dagmar_storage::checkpoint::{CheckpointMarker, MARKERS_DIR, run_hash};
 use dagmar_storage::markers::MarkerDir;
+use dagmar_worker::stages::has_restored_checkpoint;
 
 use crate::Project;
 
@@ -28,4 +33,15 @@ pub fn forget<'a>(
         }
     }
     Ok(())
+}
+
+/// Passes the entries on, and sets `has_restored` at a step that has continued from a checkpoint.
+pub fn note_restores(entries: RunLogEntries, has_restored: Arc<AtomicBool>) -> RunLogEntries {
+    Box::new(entries.inspect(move |entry| {
+        if let Ok(RunLogEntry::Node(step)) = entry
+            && has_restored_checkpoint(step)
+        {
+            has_restored.store(true, Ordering::Relaxed);
+        }
+    }))
 }

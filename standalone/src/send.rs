@@ -14,7 +14,7 @@ use dagmar_proto::v1;
 use dagmar_runs::RunBackend as _;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::code_snapshots;
-use dagmar_runs::retry::{end_paused, plan};
+use dagmar_runs::retry::{OutdatedCheckpoints, end_paused, plan};
 use dagmar_storage::BlobStore;
 use dagmar_storage::checkpoint::run_hash;
 use dagmar_storage::references::BlobUses;
@@ -139,7 +139,10 @@ impl Transfer<'_> {
         code_snapshots::inherit(context, record);
 
         let store = BlobStore::open(&project.catalog())?;
-        let checkpoints = current_checkpoints(project, &store, &record.run_id)?;
+        let mut checkpoints = current_checkpoints(project, &store, &record.run_id)?;
+        for slot in OutdatedCheckpoints::of_plan(self.directory, archive, &plan)?.slots() {
+            checkpoints.remove(&slot.step);
+        }
         let uses = BlobUses::collect(&store, |references| {
             references.values(&record.initial_parameters)?;
             for replaced in &context.replaced_snapshots {

@@ -12,6 +12,7 @@ use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::cache_report::CacheReport;
 use crate::render::failure_report::Failures;
+use crate::render::restored_steps::RestoredSteps;
 use crate::render::slow_imports::SlowImports;
 use crate::render::unstored_files::UnstoredFiles;
 use crate::render::{self, progress};
@@ -98,7 +99,7 @@ fn print_result(
     }
 }
 
-/// Prints cache lookups, slow imports, unstored files and failures, with the commands to run next.
+/// Prints what is notable about the steps, such as cache lookups and failures, and what to run next.
 fn print_advice(
     session: &Session,
     completion: &CompletedRun,
@@ -110,11 +111,13 @@ fn print_advice(
     let mut failures = Failures::default();
     let mut unstored = UnstoredFiles::default();
     let mut imports = SlowImports::default();
+    let mut restored = RestoredSteps::default();
     let mut cache = CacheReport::of(summary);
     if summary.counts.failed > 0
         || !completion.ran_in_place
         || completion.may_use_cache
         || completion.may_fork
+        || completion.may_have_restored
     {
         for entry in session.service.run_log(run)?.entries {
             let entry = entry?;
@@ -122,6 +125,7 @@ fn print_advice(
             unstored.push(&entry);
             cache.push(&entry);
             imports.push(&entry);
+            restored.push(&entry);
         }
     }
 
@@ -136,6 +140,7 @@ fn print_advice(
     let mut lines = cache.lines(run, |blob| {
         step_trace::download(&*session.service, blob).ok()
     });
+    lines.extend(restored.lines(run));
     lines.extend(imports.lines());
     lines.extend(unstored.lines());
     lines.extend(failure_lines);

@@ -29,6 +29,7 @@ pub mod pools;
 pub mod progress;
 pub mod queue;
 pub mod reproduction;
+pub mod restored_steps;
 pub mod runs;
 pub mod schedules;
 pub mod screen;

@@ -344,17 +344,20 @@ impl StepRow {
         };
 
         let missing = last.map(display::missing_output).unwrap_or_default();
-        let not_stored = match CacheStatus::find(&node.outputs) {
+        let reuse = match CacheStatus::find(&node.outputs) {
             Some(CacheStatus::Miss {
                 not_stored: Some(reason),
                 ..
             }) => {
                 format!("not cached: {}", escaped(&reason))
             }
+            _ if dagmar_worker::stages::has_restored_checkpoint(node) => {
+                "continued from a checkpoint".to_owned()
+            }
             _ => String::new(),
         };
 
-        let mut causes = vec![cause, lost, missing, not_stored];
+        let mut causes = vec![cause, lost, missing, reuse];
         causes.retain(|cause| !cause.is_empty());
         let cause = causes.join("; ");
         let ended = last.filter(|last| last.status != AttemptStatus::Running);

@@ -101,6 +101,8 @@ pub struct CompletedRun {
     pub may_use_cache: bool,
     /// False if no step can have been forked, and so none has timed its imports.
     pub may_fork: bool,
+    /// False if no step has continued from a checkpoint.
+    pub may_have_restored: bool,
     /// Failures that did not affect the result, such as an unreachable run sink.
     pub warnings: Vec<String>,
 }

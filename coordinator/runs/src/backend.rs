@@ -17,6 +17,7 @@ use dagmar_common::time::WallTime;
 use dagmar_evaluator::Evaluator;
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
+use dagmar_storage::checkpoint::CheckpointStore;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
 
 use crate::archive::Archive;
@@ -90,6 +91,8 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     fn store_blobs(&self, write: WriteBlobs<'_>) -> Result<(), Error> {
         self.upload(&|_| {}, write)
     }
+
+    fn checkpoint_store(&self) -> Result<&dyn CheckpointStore, Error>;
 
     /// The directory in which steps without a code snapshot run.
     fn working_tree(&self) -> Option<&dyn WorkingTree> {

@@ -401,7 +401,7 @@ impl RunAccess for LiveRuns {
             return Err(
                 Error::new(Code::StillRunning, format!("{run} has not ended yet"))
                     .with_help(format!(
-                        "dagmar retry {run} --step NAME    retries a failed step now"
+                        "dagmar retry {run} --step NAME    retries a failed step now, from scratch"
                     ))
                     .with_help(format!("dagmar why {run}")),
             );

@@ -107,6 +107,103 @@ steps:
     assert_eq!(project.dagmar(&["logs", "r/a:3"]).out, "new\nnew\n");
 }
 
+/// `train` keeps the first `data` that it sees in its checkpoint, and fails until `ok` exists.
+const TRAINS: &str = r#"
+parameters: {xs: [a]}
+steps:
+  prep: {command: echo first}
+  each:
+    needs: [prep]
+    type: map
+    iterate_on: xs
+    iterate_as: x
+    branch:
+      steps:
+        train:
+          command: 'w=$DAGMAR_CHECKPOINT/w; [ -e "$w" ] || cp data "$w"; cat "$w"; [ -e ok ]'
+"#;
+const TRAIN: &str = "r/each[0].train";
+const RESTORED: &str = "continued from a checkpoint";
+const DISCARDED: &str = "discards its checkpoint";
+
+fn failed_training() -> TestProject {
+    let project = TestProject::with(TRAINS);
+    project.write("data", "old\n");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    project.write("data", "new\n");
+    project.write("ok", "");
+    project
+}
+
+#[test]
+fn a_restore_is_reported_and_recorded() {
+    for flags in [&[][..], &["--item", "0"]] {
+        let project = failed_training();
+        let plan = project.dagmar(&["retry", "r", "--step", "prep", "--dry-run"]);
+        assert!(plan.out.contains(DISCARDED), "{plan:?}");
+
+        let retried = project.dagmar(&[&["retry", "r"], flags].concat());
+        assert!(retried.err.contains(RESTORED), "{retried:?}");
+        assert_eq!(project.dagmar(&["logs", TRAIN]).out, "old\n");
+        let shown = project.dagmar(&["show", TRAIN]);
+        assert!(shown.out.contains(RESTORED), "{shown:?}");
+        let record = project.dagmar(&["show", "r", "-o", "json"]);
+        assert!(record.out.contains("\"checkpoint\""), "{record:?}");
+    }
+}
+
+#[test]
+fn a_named_step_and_its_dependents_start_from_scratch() {
+    for step in ["prep", "each", "each[0].train"] {
+        let project = failed_training();
+        let retried = project.dagmar(&["retry", "r", "--step", step]);
+        assert!(!retried.err.contains(RESTORED), "{retried:?}");
+        assert_eq!(project.dagmar(&["logs", TRAIN]).out, "new\n", "{step}");
+    }
+}
+
+#[test]
+fn a_checkpoint_stays_discarded_if_the_retry_does_not_reach_its_step() {
+    let project = failed_training();
+    project.write("pipeline.yaml", &TRAINS.replace("echo first", "exit 1"));
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
+    assert!(project.list(".dagmar/checkpoints").is_empty());
+
+    project.write("pipeline.yaml", TRAINS);
+    assert_success(project.dagmar(&["retry", "r"]));
+    assert_eq!(project.dagmar(&["logs", TRAIN]).out, "new\n");
+}
+
+#[test]
+fn a_named_step_starts_from_scratch_on_a_cluster_whether_or_not_its_run_is_live() {
+    let cluster = Cluster::with(
+        r#"
+parameters: {dir: }
+steps:
+  a: {needs: [], command: 'cd "$DAGMAR_CHECKPOINT"; echo $DAGMAR_ATTEMPT >> n; cat n; false'}
+  b: {needs: [], command: 'until [ -e $dir/go ]; do sleep 0.05; done'}
+"#,
+    );
+    let dir = dir_parameter(&cluster.project);
+    assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir]));
+    wait_until("the step has failed", || {
+        cluster
+            .dagmar(&["show", "r/a"])
+            .out
+            .contains("failed")
+            .then_some(())
+    });
+    assert_success(cluster.dagmar(&["retry", "r", "--step", "a", "--detach"]));
+    cluster.project.write("go", "");
+    cluster.dagmar(&["wait", "r"]);
+
+    let retried = cluster.dagmar(&["retry", "r"]);
+    assert!(retried.err.contains(RESTORED), "{retried:?}");
+    assert_eq!(cluster.dagmar(&["logs", "r/a:3"]).out, "2\n3\n");
+    cluster.dagmar(&["retry", "r", "--step", "a"]);
+    assert_eq!(cluster.dagmar(&["logs", "r/a:4"]).out, "4\n");
+}
+
 #[test]
 fn a_file_that_a_step_returns_outlives_its_checkpoint() {
     let project = TestProject::with(

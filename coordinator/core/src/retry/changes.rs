@@ -213,6 +213,14 @@ impl GraphChanges {
             || self.is_in_changed_item(path)
     }
 
+    /// Whether a step was removed, or something before or around it has changed.
+    pub(super) fn is_removed_or_follows_change(&self, path: &str) -> bool {
+        let Some(reasons) = self.reasons.get(&wildcard_path(path)) else {
+            return true;
+        };
+        reasons.iter().any(PlanReason::is_inherited) || self.is_in_changed_frame(path)
+    }
+
     /// Whether a step is in a frame that starts from scratch, and perhaps with other values.
     pub(super) fn is_in_changed_frame(&self, path: &str) -> bool {
         self.is_in_changed_item(path) || enclosing(path).any(|step| self.is_changed(step))

@@ -68,6 +68,8 @@ struct RerunSet {
     continues_composites: bool,
     /// Steps, composites and items, by dot path. Everything nested in them runs again.
     paths: BTreeSet<Arc<str>>,
+    /// What was selected by name or follows something that runs again, with all that is nested in it.
+    from_scratch: BTreeSet<Arc<str>>,
     /// The items in which something runs again, by the path of their composite.
     items: BTreeSet<(Arc<str>, u32)>,
     /// By the path of a loop: its first iteration in which something runs again. All later ones run
@@ -407,10 +409,15 @@ impl RerunSet {
     }
 
     fn follows_selection(&self, path: &str) -> bool {
+        self.is_restarted_by(&self.paths, path)
+    }
+
+    /// Whether a step is in one of the `parts`, or in an iteration after one that runs again.
+    fn is_restarted_by(&self, parts: &BTreeSet<Arc<str>>, path: &str) -> bool {
         let dots = path.match_indices('.').map(|(at, _)| at);
         dots.chain([path.len()]).any(|end| {
             let path = &path[..end];
-            self.paths.contains(path) || self.is_later_iteration(path)
+            parts.contains(path) || self.is_later_iteration(path)
         })
     }
 
@@ -581,6 +588,14 @@ impl RetryPlan {
     /// Whether the step at a dot path loses its result: it runs again, or was removed.
     pub fn discards(&self, path: &str) -> bool {
         self.rerun.contains(path)
+    }
+
+    /// Whether the step at a dot path must not continue the work of its earlier attempts.
+    pub fn starts_from_scratch(&self, path: &str) -> bool {
+        let rerun = &self.rerun;
+        let changes = rerun.changes.as_ref();
+        rerun.is_restarted_by(&rerun.from_scratch, path)
+            || changes.is_some_and(|changes| changes.is_removed_or_follows_change(path))
     }
 
     /// The first step that keeps an invalid result, because it must not run twice.

@@ -91,6 +91,9 @@ impl RerunSearch<'_> {
             let is_changed = self
                 .changes
                 .is_some_and(|changes| changes.is_changed(&path));
+            if self.selected.contains(&*path) {
+                self.rerun.from_scratch.insert(path.as_str().into());
+            }
             let is_selected = self.selected.contains(&*path)
                 || (is_changed && !outcomes.is_executed_non_idempotent(&path));
             let is_source = match section.kind(node) {
@@ -128,10 +131,14 @@ impl RerunSearch<'_> {
         let path = |node: NodeNo| graph.path(number, node, indices);
 
         let mut reached = rerun_nodes.clone();
+        let mut downstream = BTreeSet::new();
         if !sources.is_empty() {
             // Finalizers come after everything that runs again.
             for condition in &graph.conditions {
                 let is_finalizer = condition.section == number && condition.ends_section;
+                if is_finalizer && sources != [condition.node] {
+                    downstream.insert(condition.node);
+                }
                 if is_finalizer && reached.insert(condition.node) {
                     sources.push(condition.node);
                 }
@@ -139,12 +146,16 @@ impl RerunSearch<'_> {
         }
         while let Some(node) = sources.pop() {
             for &target in section.edges(node).targets {
+                downstream.insert(target);
                 if reached.insert(target) {
                     sources.push(target);
                 }
             }
         }
 
+        for node in downstream {
+            self.rerun.from_scratch.insert(path(node).into());
+        }
         for node in reached {
             if !self.outcomes.is_executed_non_idempotent(&path(node)) {
                 rerun_nodes.insert(node);
@@ -179,6 +190,7 @@ impl RerunSearch<'_> {
         let is_cancelled = self.outcomes.get(path) == StepOutcome::Cancelled;
         let has_unopened_frames = is_cancelled || self.outcomes.frames(path).next().is_none();
         let mut is_source = is_changed || (is_cause && has_unopened_frames);
+        let mut reruns_items = is_changed;
         self.rerun.continues_composites |= is_cancelled;
         let outcomes = self.outcomes;
         let frames = outcomes.frames(path).flat_map(|key| {
@@ -193,6 +205,7 @@ impl RerunSearch<'_> {
             let runs_again = if self.selected.contains(&*item) {
                 // A frame without a failure runs again as a whole.
                 if !self.search_frame(body, &indices, Causes::Failed) {
+                    self.rerun.from_scratch.insert(item.as_str().into());
                     self.rerun.paths.insert(item.into());
                     self.rerun.reopens_composites = true;
                 }
@@ -208,6 +221,7 @@ impl RerunSearch<'_> {
             };
 
             is_source |= runs_again;
+            reruns_items |= runs_again && composite.reducer() != Some(body);
             if runs_again && composite.is_loop() {
                 let first = self.rerun.loops.entry(path.into()).or_insert(frame);
                 *first = frame.min(*first);
@@ -215,9 +229,11 @@ impl RerunSearch<'_> {
         }
 
         if is_source && let Some(reducer) = composite.reducer() {
-            self.rerun
-                .paths
-                .insert(format!("{path}.{}", composite.frame_key(0, reducer)).into());
+            let frame = format!("{path}.{}", composite.frame_key(0, reducer));
+            if reruns_items {
+                self.rerun.from_scratch.insert(frame.as_str().into());
+            }
+            self.rerun.paths.insert(frame.into());
         }
         is_source
     }

@@ -132,7 +132,7 @@ fn canonical(path: &Path) -> PathBuf {
 }
 
 /// Adds an output in its place. Returns false if the outcome has no room for it.
-fn insert_output(outcome: &mut Outcome, output: OutputValue) -> bool {
+pub(super) fn insert_output(outcome: &mut Outcome, output: OutputValue) -> bool {
     let index = outcome
         .outputs
         .partition_point(|other| other.key < output.key);

@@ -11,9 +11,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use std::{io, thread};
 
+use dagmar_common::code_identity;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::NodeRecord;
 use dagmar_storage::checkpoint::{CheckpointSlot, CheckpointVersion};
 use dagmar_storage::markers::MarkerDir;
 use dagmar_storage::tree::Tree;
@@ -25,10 +28,13 @@ use tracing::warn;
 pub use self::directory::CheckpointDir;
 use self::snapshot::{SavedFiles, Snapshot};
 use self::stored_form::{Label, Restored};
+use super::cache::insert_output;
 use super::workspaces::{Workspaces, is_staging_failure, is_transient};
 use super::{Attempt, Stages, spawn_stage_thread};
 use crate::error_text::error_text;
 
+/// The code identity of an attempt that has continued what other code may have begun.
+const RESTORED_IDENTITY: &str = "checkpoint";
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// For a request that nobody waits for, so that it is tried only once.
@@ -152,6 +158,12 @@ impl Workspaces {
             TrialStatus::Cancelled => &NOT_AWAITED,
             _ => is_awaited,
         };
+
+        if let Some(origin) = attempt.checkpoint.origin() {
+            let identity = code_identity::output(RESTORED_IDENTITY, &format!("lease {origin}"));
+            outcome.outputs.retain(|output| output.key != identity.key);
+            insert_output(outcome, identity);
+        }
 
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
         let finished = if !has_succeeded && !attempt.checkpoint.is_empty() {
@@ -285,6 +297,13 @@ impl Workspaces {
             }
         }
     }
+}
+
+/// Whether the last attempt of a step has continued from a checkpoint.
+pub fn has_restored_checkpoint(step: &NodeRecord) -> bool {
+    step.outputs
+        .iter()
+        .any(|(key, _)| OutputKind::CodeIdentity.name_in(key) == Some(RESTORED_IDENTITY))
 }
 
 /// Starts the thread that saves checkpoints periodically, unless it runs already.

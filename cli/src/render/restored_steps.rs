@@ -1,0 +1,49 @@
+//! Steps that continued from a checkpoint, reported when a run ends.
+
+use dagmar_common::error::shell_quote;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::RunLogEntry;
+use dagmar_worker::stages::has_restored_checkpoint;
+
+use super::text::step_name;
+
+/// Steps that are listed; `dagmar show` has the others.
+const STEPS_MAX: usize = 3;
+
+#[derive(Debug, Default)]
+pub struct RestoredSteps {
+    names: Vec<String>,
+    omitted: usize,
+}
+
+impl RestoredSteps {
+    pub fn push(&mut self, entry: &RunLogEntry) {
+        let RunLogEntry::Node(node) = entry else {
+            return;
+        };
+        if !has_restored_checkpoint(node) {
+            return;
+        }
+
+        if self.names.len() < STEPS_MAX {
+            self.names.push(step_name(&node.path));
+        } else {
+            self.omitted += 1;
+        }
+    }
+
+    pub fn lines(&self, run: &RunId) -> Vec<String> {
+        let Some(first) = self.names.first() else {
+            return Vec::new();
+        };
+        let first = shell_quote(first);
+        let mut steps = self.names.join(", ");
+        if self.omitted > 0 {
+            steps += &format!(" and {} more", self.omitted);
+        }
+        vec![
+            format!("{steps} continued from a checkpoint"),
+            format!("  redo   dagmar retry {run} --step {first}    starts from scratch"),
+        ]
+    }
+}

@@ -1,0 +1,137 @@
+//! The checkpoints that a retry discards before it starts any step (decision 0111).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dagmar_api::{RunAccess, RunLogEntries};
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::NodeStatus;
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::step_path::format_step_path;
+use dagmar_coordinator_core::retry::RetryPlan;
+use dagmar_storage::checkpoint::{CheckpointMarker, CheckpointSlot, MARKERS_DIR, run_hash};
+
+use crate::RunBackend;
+use crate::archive::Archive;
+use crate::steps::for_each_step;
+
+/// The checkpoints of the steps that start from scratch, by dot path.
+#[derive(Default)]
+pub struct OutdatedCheckpoints(BTreeMap<Arc<str>, CheckpointMarker>);
+
+impl OutdatedCheckpoints {
+    pub fn of_plan(
+        backend: &impl RunBackend,
+        archive: &Archive,
+        plan: &RetryPlan,
+    ) -> Result<Self, Error> {
+        let mut search = StepSearch::new(backend, &archive.manifest.record.run_id)?;
+        if !search.is_complete() {
+            search.read(archive.run_log()?.entries)?;
+        }
+        // A generation may have ended before it reached an item.
+        if !search.is_complete() {
+            for earlier in archive.earlier_generations()? {
+                search.read(earlier.run_log()?.entries)?;
+            }
+        }
+
+        search
+            .found
+            .retain(|path, _| plan.starts_from_scratch(path));
+        Ok(Self(search.found))
+    }
+
+    /// Those in the selected steps that have failed. A live run refuses to retry any other step.
+    pub(super) fn of_live_run(
+        backend: &impl RunBackend,
+        access: &dyn RunAccess,
+        run: &RunId,
+        selection: &RetrySelection,
+    ) -> Result<Self, Error> {
+        let mut search = StepSearch::new(backend, run)?;
+        if search.is_complete() {
+            return Ok(Self::default());
+        }
+
+        let mut failed = BTreeSet::new();
+        for_each_step(access.run_log(run)?.entries, |step| {
+            search.visit(&step.path);
+            let is_named = selection
+                .named()
+                .is_some_and(|named| named.contains(&*step.path));
+            if is_named && step.status == NodeStatus::Failed {
+                failed.insert(step.path.to_string());
+            }
+            Ok(())
+        })?;
+
+        let restarted = RetrySelection::Named(failed);
+        search.found.retain(|path, _| restarted.covers(path));
+        Ok(Self(search.found))
+    }
+
+    pub fn slots(&self) -> impl Iterator<Item = CheckpointSlot> {
+        self.0.values().map(|marker| marker.slot)
+    }
+
+    /// Their tasks as a plan names them, such as `each[*].fit`.
+    pub(super) fn task_names(&self) -> BTreeSet<String> {
+        self.0
+            .keys()
+            .map(|path| format_step_path(&wildcard_path(path)))
+            .collect()
+    }
+
+    pub(super) fn discard(&self, backend: &impl RunBackend) -> Result<(), Error> {
+        let store = backend.checkpoint_store()?;
+        for marker in self.0.values() {
+            marker.slot.replace(store, marker.version, None)?;
+        }
+        Ok(())
+    }
+}
+
+/// Finds the steps of a run's checkpoints, whose markers have only a hash of the path.
+struct StepSearch<'a> {
+    run: &'a RunId,
+    remaining: BTreeMap<CheckpointSlot, CheckpointMarker>,
+    found: BTreeMap<Arc<str>, CheckpointMarker>,
+}
+
+impl<'a> StepSearch<'a> {
+    fn new(backend: &impl RunBackend, run: &'a RunId) -> Result<Self, Error> {
+        let names = backend.checkpoint_store()?.list_markers(MARKERS_DIR)?;
+        let hash = run_hash(run);
+        let mut remaining = BTreeMap::new();
+        for marker in CheckpointMarker::parse_all(&names) {
+            if marker.slot.run == hash {
+                remaining.insert(marker.slot, marker);
+            }
+        }
+        Ok(StepSearch {
+            run,
+            remaining,
+            found: BTreeMap::new(),
+        })
+    }
+
+    fn is_complete(&self) -> bool {
+        self.remaining.is_empty()
+    }
+
+    fn read(&mut self, entries: RunLogEntries) -> Result<(), Error> {
+        for_each_step(entries, |step| {
+            self.visit(&step.path);
+            Ok(())
+        })
+    }
+
+    fn visit(&mut self, path: &str) {
+        if let Some(marker) = self.remaining.remove(&CheckpointSlot::new(self.run, path)) {
+            self.found.insert(path.into(), marker);
+        }
+    }
+}
