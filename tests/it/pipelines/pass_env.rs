@@ -237,6 +237,7 @@ steps: {a: {command: lib.f, command_type: python}}",
     let project = &cluster.project;
     let on = format!("--on {}", cluster.address);
     let deploy = format!("deploy {on}");
+    fs::create_dir(project.path("src")).expect("mkdir");
     project.write("src/lib.py", "def f(): print('recorded')");
 
     let absolute = format!("/other:{}", project.path("src").display());
