@@ -122,6 +122,7 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         .service
         .retry(request, follow_options.start_mode())?;
     let Some(plan) = &started.plan else {
+        follow::report_start(session, &started);
         return report_live_retry(&record, &options.selection);
     };
 

@@ -122,7 +122,7 @@ steps:
         train:
           command: 'w=$DAGMAR_CHECKPOINT/w; [ -e "$w" ] || cp data "$w"; cat "$w"; [ -e ok ]'
 "#;
-const TRAIN: &str = "r/each[0].train";
+const RETRIED: &str = "r/each[0].train:2";
 const RESTORED: &str = "continued from a checkpoint";
 const DISCARDED: &str = "discards its checkpoint";
 
@@ -144,8 +144,8 @@ fn a_restore_is_reported_and_recorded() {
 
         let retried = project.dagmar(&[&["retry", "r"], flags].concat());
         assert!(retried.err.contains(RESTORED), "{retried:?}");
-        assert_eq!(project.dagmar(&["logs", TRAIN]).out, "old\n");
-        let shown = project.dagmar(&["show", TRAIN]);
+        assert_eq!(project.dagmar(&["logs", RETRIED]).out, "old\n");
+        let shown = project.dagmar(&["show", "r/each[0].train"]);
         assert!(shown.out.contains(RESTORED), "{shown:?}");
         let record = project.dagmar(&["show", "r", "-o", "json"]);
         assert!(record.out.contains("\"checkpoint\""), "{record:?}");
@@ -158,7 +158,7 @@ fn a_named_step_and_its_dependents_start_from_scratch() {
         let project = failed_training();
         let retried = project.dagmar(&["retry", "r", "--step", step]);
         assert!(!retried.err.contains(RESTORED), "{retried:?}");
-        assert_eq!(project.dagmar(&["logs", TRAIN]).out, "new\n", "{step}");
+        assert_eq!(project.dagmar(&["logs", RETRIED]).out, "new\n", "{step}");
     }
 }
 
@@ -171,7 +171,7 @@ fn a_checkpoint_stays_discarded_if_the_retry_does_not_reach_its_step() {
 
     project.write("pipeline.yaml", TRAINS);
     assert_success(project.dagmar(&["retry", "r"]));
-    assert_eq!(project.dagmar(&["logs", TRAIN]).out, "new\n");
+    assert_eq!(project.dagmar(&["logs", RETRIED]).out, "new\n");
 }
 
 #[test]
@@ -193,7 +193,7 @@ steps:
             .contains("failed")
             .then_some(())
     });
-    assert_success(cluster.dagmar(&["retry", "r", "--step", "a", "--detach"]));
+    assert_success(cluster.dagmar(&["retry", "r", "--step", "a"]));
     cluster.project.write("go", "");
     cluster.dagmar(&["wait", "r"]);
 
