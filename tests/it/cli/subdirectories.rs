@@ -41,7 +41,7 @@ fn relative_paths_keep_their_meaning_in_a_retry_from_another_directory() {
         project.write("jobs/token", "a-secret-value");
         project.write(
             "jobs/config.yaml",
-            "run_log_store: {type: db, url: 'sqlite:runs.db'}",
+            "run_log_store: {type: database, url: 'sqlite:runs.db'}",
         );
         let run = format!("run --run-id r -c config.yaml{flag}");
         assert_exit(dagmar_in(&project, "jobs", &run), 1, &["fixed"]);
