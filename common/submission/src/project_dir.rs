@@ -64,6 +64,13 @@ impl ProjectDir {
         ))
     }
 
+    /// The working directory as a project of its own, whatever is above it.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        let state_name = self.state.file_name().and_then(|name| name.to_str());
+        ProjectDir::new(&self.working_dir(), state_name)
+    }
+
     pub fn root(&self) -> &Path {
         &self.root
     }
