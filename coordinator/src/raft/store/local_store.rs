@@ -225,6 +225,8 @@ impl RaftLogStore for LocalLogStore {
             // Usually entries stay for followers. Truncating up to the snapshot is a purge.
             if index.0 == snapshot_index {
                 store.log.rewrite_file(&store.directory)?;
+                // The previous snapshot may hold the deleted data too.
+                snapshots.keep_latest(1)?;
             }
             store
                 .watermark

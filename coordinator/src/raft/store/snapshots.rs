@@ -129,9 +129,9 @@ impl LocalSnapshots {
     }
 
     /// Removes all but the latest snapshots.
-    fn remove_old(&self) -> Result<(), StoreError> {
+    pub(super) fn keep_latest(&self, count: usize) -> Result<(), StoreError> {
         let keys = self.keys()?;
-        let excess = keys.len().saturating_sub(RETAINED_SNAPSHOTS);
+        let excess = keys.len().saturating_sub(count);
         for key in &keys[..excess] {
             let path = self.path(*key);
             match std::fs::remove_file(&path) {
@@ -272,7 +272,7 @@ impl PartialSnapshot<'_> {
         if self.is_new_dir {
             directory::sync_parent(&self.snapshots.directory)?;
         }
-        self.snapshots.remove_old()
+        self.snapshots.keep_latest(RETAINED_SNAPSHOTS)
     }
 }
 
