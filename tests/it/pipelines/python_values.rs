@@ -215,7 +215,7 @@ steps:
   other: {{needs: [cold], command_type: python, command: steps.threads, resources: {{cpus: 2}}}}
   nested:
     env: {{MKL_NUM_THREADS: "1"}}
-    command: cd inner && {} run --run-id r --jobs 2 && {0} logs r/a > ../seen
+    command: cd inner && {} run --run-id i --jobs 2 && {0} logs i/a > ../seen
 "#,
         env!("CARGO_BIN_EXE_test-dagmar")
     ));
