@@ -168,6 +168,15 @@ impl BaseSession {
         BaseSession { response, ..self }
     }
 
+    /// The same session, with the working directory as its project.
+    pub fn detached(&self) -> Self {
+        BaseSession {
+            project: self.project.detached(),
+            directory: Arc::default(),
+            ..self.clone()
+        }
+    }
+
     /// The runs of the project. Fails if its state directory is unsafe to use.
     pub fn directory(&self) -> Result<&StandaloneBackend, Error> {
         if let Some(directory) = self.directory.get() {

@@ -10,7 +10,6 @@ use dagmar_common::record::{NodeRecord, NodeStatus, display};
 use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_common::time::WallTime;
 use dagmar_compiler::PipelineSource;
-use dagmar_standalone::Project;
 use dagmar_standalone::exported::{ExportPlan, ExportStore, ExportedRun, Invocation};
 use dagmar_submission::source;
 
@@ -111,11 +110,8 @@ fn open(
     arguments: &ExecuteStepArguments,
     step: Option<&str>,
 ) -> Result<ExportedRun, Failure> {
-    // Containers must not share a state directory, as they would below a project on a shared volume.
-    let project = Project::open(session.project.detached())?;
-    project.prepare()?;
-
-    let store = ExportStore::open(&arguments.store, &project.catalog())?;
+    session.state()?.prepare()?;
+    let store = ExportStore::open(&arguments.store, &session.state()?.catalog())?;
     let mut plan = ExportPlan::fetch(&store, &arguments.plan)?;
     let source = PipelineSource {
         file: plan.download_graph(&store)?,
@@ -137,7 +133,12 @@ fn open(
             .start_time
             .map(|time| WallTime(time.as_microsecond())),
     };
-    Ok(ExportedRun::open(&project, store, plan, invocation)?)
+    Ok(ExportedRun::open(
+        session.state()?,
+        store,
+        plan,
+        invocation,
+    )?)
 }
 
 /// Prints how a step has ended, and returns the exit code for it.

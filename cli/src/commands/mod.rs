@@ -276,7 +276,11 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         Command::Pipeline(arguments) => pipeline::execute(&with_runs()?, arguments),
         Command::Backfill(arguments) => backfill::execute(&with_runs()?, arguments),
         Command::Dev(arguments) => dev::execute(&with_runs()?, arguments),
-        Command::ExecuteStep(arguments) => execute_step::execute(&with_runs()?, arguments),
+        Command::ExecuteStep(arguments) => {
+            // Below a project on a shared volume, all containers would use one state directory.
+            let session = session.detached().select(None, token_file)?;
+            execute_step::execute(&session, arguments)
+        }
         Command::Run(run) => run::execute(&with_runs()?, run, arguments.local || on.is_some()),
         Command::Import(arguments) => import::execute(&with_runs()?, arguments, on),
         Command::Namespace(arguments) => {
