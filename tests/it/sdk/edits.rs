@@ -31,7 +31,8 @@ const NEW: &str = "def version(): return 'newer'\n";
 /// The step `use` calls a function after another step has waited.
 fn project(function: &str, options: &str) -> TestProject {
     let project = TestProject::new();
-    let gate = project.sibling_path("gate");
+    // A step that is not cached names the first path that has changed, which must not be the gate.
+    let gate = project.path("start").display().to_string();
     let pipeline = format!(
         "
 env: {{GATE: '{gate}', PYTHONDONTWRITEBYTECODE: ''}}
@@ -47,14 +48,14 @@ steps:
 }
 
 fn open_gate(project: &TestProject) {
-    File::create(project.path("gate")).unwrap();
+    File::create(project.path("start")).unwrap();
 }
 
 /// Runs the pipeline as `r`, and calls `edit` while a step waits. Returns its stderr.
 fn run_with_edit(project: &TestProject, edit: impl FnOnce()) -> String {
     let run = project.start(&["run", "--run-id", "r"]);
     wait_until("a step waits", || {
-        File::open(project.path("gate.waiting")).ok()
+        File::open(project.path("start.waiting")).ok()
     });
     edit();
     open_gate(project);

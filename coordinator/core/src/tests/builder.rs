@@ -192,7 +192,7 @@ impl Step {
     }
 
     /// The step whose state the condition names.
-    fn referenced_step(&self) -> Option<&str> {
+    pub fn referenced_step(&self) -> Option<&str> {
         self.when
             .as_deref()?
             .split_once(" is ")

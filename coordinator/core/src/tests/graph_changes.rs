@@ -315,6 +315,9 @@ fn mutate(rng: &mut Rng, steps: &mut Vec<Step>) {
                 let is_removed = |name: &String| *name == removed;
                 step.next = step.next.take().filter(|name| !is_removed(name));
                 step.on_failure = step.on_failure.take().filter(|name| !is_removed(name));
+                if step.referenced_step() == Some(removed.as_str()) {
+                    step.when = None;
+                }
                 for needs in step.needs.iter_mut() {
                     needs.retain(|name| !is_removed(name));
                 }
