@@ -133,6 +133,9 @@ fn a_trace_has_the_version_that_ran() {
     project.write("helper.py", OLD);
     assert_eq!(result_of_new_run(&project, "clean"), "old");
 
+    // The snapshot has the old version, which must not stand in for it.
+    assert_prints(&project, &["reproduce", "r"], "are missing: helper.py");
+    project.write("helper.py", NEW);
     project.dagmar(&["reproduce", "r", "--run-id", "again"]);
     assert_eq!(step(&project, "again")["outputs"]["v"], "newer");
 }
