@@ -221,6 +221,7 @@ def clean_up(last_module: str) -> bool:
     """
     files = [obj for obj in gc.get_objects() if issubclass(type(obj), _IOBase)]
     _flush(files)
+    uses_foreign_code = _uses_foreign_code()
     # This destroys the user's objects, whose finalizers may still write.
     for name in _modules_after(last_module):
         del sys.modules[name]
@@ -228,17 +229,30 @@ def clean_up(last_module: str) -> bool:
     # Files are released only now, so that none is closed before another one that writes to it.
     files.clear()
     _flush([sys.__stdout__, sys.__stderr__, sys.stdout, sys.stderr])
-    return not _needs_full_shutdown()
+    return not _needs_full_shutdown(uses_foreign_code)
 
 
-def _needs_full_shutdown() -> bool:
-    """Whether the step has loaded native code, or left writable files or objects with `__del__`.
+def _uses_foreign_code() -> bool:
+    """Whether the step can reach native code other than that of the standard library."""
+    if "_ctypes" in sys.modules:
+        return True
+    for module in list(sys.modules.values()):
+        path = libraries.module_file(module)
+        if path and path.endswith(".so") and "/lib-dynload/" not in path:
+            return True
+    return False
 
-    Native code has its own buffers and exit handlers. A cache or handler in a preloaded module can
+
+def _needs_full_shutdown(uses_foreign_code: bool) -> bool:
+    """Whether the step has loaded foreign code, or left writable files or objects with `__del__`.
+
+    Such code has its own buffers and exit handlers. A cache or handler in a preloaded module can
     keep objects alive after the step's modules.
     """
     try:
-        if _native_code_size() != _inherited_code_size or _unfinalized():
+        if uses_foreign_code and _native_code_size() != _inherited_code_size:
+            return True
+        if _unfinalized():
             return True
         for fd in os.listdir("/proc/self/fd"):
             link = f"/proc/self/fd/{fd}"
