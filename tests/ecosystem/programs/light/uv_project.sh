@@ -1,5 +1,8 @@
 export UV_OFFLINE=1
-uv init --quiet --bare --python "$(command -v python)" demo
+# Without this, uv searches for an interpreter outside any virtual environment.
+UV_PYTHON=$(command -v python)
+export UV_PYTHON
+uv init --quiet --bare demo
 cd demo
 uv run --quiet python -c 'import os, sys; print(os.path.relpath(sys.prefix))'
 cat uv.lock
