@@ -80,13 +80,17 @@ impl Environment {
 
     /// What turns this environment into `new`, for [`Self::with_changes`].
     pub fn changes_to(&self, new: &Environment) -> PackedStrings {
+        // This runs for each item of a resident process. The items' own variables come last, so
+        // most entries are equal and need no lookup.
+        let shared_bytes = self.entries().common_prefix_bytes(new.entries());
+
         let mut old = HashMap::new();
-        for entry in self.entries().iter() {
+        for entry in self.entries().skip_bytes(shared_bytes).iter() {
             old.insert(name_of(entry.to_bytes()), entry);
         }
 
         let mut changes = PackedStrings::new();
-        for entry in new.entries().iter() {
+        for entry in new.entries().skip_bytes(shared_bytes).iter() {
             if old.remove(name_of(entry.to_bytes())) != Some(entry) {
                 changes.push(entry.to_bytes());
             }
@@ -158,6 +162,15 @@ mod tests {
         let result = changed(&base, b"A=2\0A=3\0B=2\0B\0C\0C=\0");
         assert_eq!(result.entries().bytes(), b"A=3\0C=\0");
         assert_eq!(base.changes_to(&result).view().bytes(), b"A=3\0C=\0B\0");
+    }
+
+    #[test]
+    fn a_value_that_starts_like_the_old_one_is_a_change() {
+        let old = changed(&Environment::default(), b"A=1\0B=1\0");
+        let new = changed(&old, b"B=12\0");
+        assert_eq!(old.changes_to(&new).view().bytes(), b"B=12\0");
+        assert_eq!(new.changes_to(&old).view().bytes(), b"B=1\0");
+        assert!(old.changes_to(&old).view().is_empty());
     }
 
     #[test]

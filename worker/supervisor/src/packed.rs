@@ -80,6 +80,20 @@ impl<'a> PackedView<'a> {
         })
     }
 
+    /// The size of the strings with which both lists start.
+    pub(crate) fn common_prefix_bytes(self, other: PackedView<'_>) -> usize {
+        let equal_bytes = std::iter::zip(self.0, other.0)
+            .take_while(|(ours, theirs)| ours == theirs)
+            .count();
+        let last_end = self.0[..equal_bytes].iter().rposition(|byte| *byte == 0);
+        last_end.map_or(0, |index| index + 1)
+    }
+
+    /// The strings after the first `count` bytes, which must be whole strings.
+    pub(crate) fn skip_bytes(self, count: usize) -> Self {
+        PackedView(&self.0[count..])
+    }
+
     /// The value of the last entry called `name`.
     pub fn value_of(self, name: &str) -> Option<&'a [u8]> {
         let mut found = None;
