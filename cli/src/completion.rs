@@ -1,4 +1,7 @@
 //! Completes run ids, step paths and the names of deployed pipelines for the shell.
+//!
+//! These functions run when the user presses Tab. The command line is incomplete then, so flags
+//! such as `--on` are picked from its raw words instead of being parsed by clap.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -44,6 +47,7 @@ pub fn pipelines() -> ArgValueCompleter {
 }
 
 fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
+    // Undo the escapes that an earlier completion has inserted.
     let text = current.to_string_lossy().replace('\\', "");
     // Bash inserts a candidate as it is. Other shells quote it themselves.
     let is_bash = std::env::var_os("_CLAP_COMPLETE_COMP_TYPE").is_some();
@@ -105,6 +109,7 @@ fn names(text: &str) -> Result<Vec<String>, Error> {
             .collect());
     };
 
+    // Drop the unfinished last part: for `each[3].fi`, list the steps in `each[3]`.
     let (part, _) = path.rsplit_once(['.', '[']).unwrap_or_default();
     let target = session.resolve(&format!("{run}/{part}"))?;
     let path = target.path.unwrap_or_default();

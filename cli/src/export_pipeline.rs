@@ -1,4 +1,8 @@
 //! Exports a pipeline to another engine: writes its workflow file, and uploads the run plan.
+//!
+//! `dagmar compile --to` calls this, and so does `dagmar run` if the configuration selects Argo or
+//! Step Functions. The plan names the graph and a snapshot of the code in a shared store. Each
+//! container of the workflow runs `dagmar execute-step`, which fetches the plan by its hash.
 
 use std::path::Path;
 

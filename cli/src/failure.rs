@@ -1,4 +1,7 @@
 //! Command failures, and how they are reported.
+//!
+//! A [`Failure`] means that the command could not do its job. A run that ends as failed is not one:
+//! the command reports it normally, and returns `Ok(Exit::Failed)`.
 
 use std::io::{self, Write};
 
@@ -93,6 +96,7 @@ impl Failure {
                 terminal::colored(screen.has_color, |color| diagnostics.render(color)),
                 Exit::Usage,
             ),
+            // As in `dagmar ls | head -1`: the reader has all that it wants.
             Failure::StdoutClosed => (String::new(), Exit::Success),
             Failure::Interrupted => (String::new(), Exit::Interrupted),
         }

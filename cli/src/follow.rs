@@ -1,4 +1,9 @@
 //! Shows a run on the terminal until it ends, and reports its result.
+//!
+//! `run`, `retry`, `resume` and `wait` all end here. A foreground run is one that this process
+//! executes itself; any other run is only watched. Progress goes to stderr and the output of steps
+//! to stdout. Both usually share a terminal, so the progress display is erased before other text is
+//! written, and drawn again below it.
 
 mod end_report;
 
@@ -193,6 +198,8 @@ pub fn wait(
     let mut display = ProgressDisplay::new(session, run);
     show(&mut display, options, None, deadline)?;
     let summary = session.service.summary(run)?;
+    // Only the executing process knows these facts. Assume whatever makes the report look for them
+    // in the run log.
     let completion = CompletedRun {
         summary,
         has_output: true,
@@ -302,6 +309,7 @@ struct Follower<'a, 'session> {
     output: StepOutput,
     /// Present if this process executes the run.
     foreground: Option<&'a dyn ForegroundRun>,
+    /// Whether progress is shown as a display that is redrawn in place.
     is_drawn: bool,
     /// Whether changes are printed as lines.
     has_lines: bool,
@@ -376,6 +384,7 @@ impl<'a, 'session> Follower<'a, 'session> {
         }
 
         let has_ended = matches!(change, RunChange::Ended { .. });
+        // Output arrives on a separate stream, and can lag behind the end of the run.
         if has_ended {
             self.display.clear();
             self.output.print_rest(self.display);
@@ -441,6 +450,7 @@ fn stop(
     }
 
     match cancelled {
+        // The run ended before the cancellation arrived.
         Err(error) if error.code == Code::RunEnded => Ok(()),
         other => other,
     }
@@ -536,6 +546,7 @@ impl StepOutput {
     ) {
         let is_end = fragment.is_none();
         if self.write(fragment, display).is_err() || is_end {
+            // A closed channel is always ready, and would make the `select!` loop spin.
             self.fragments = never();
             self.is_open = false;
             display.bars.clear();
@@ -560,6 +571,7 @@ impl StepOutput {
             display.clear();
             self.out.write_all(&text)?;
         }
+        // Redraw only after catching up, not for each fragment of a burst.
         if self.fragments.is_empty() {
             display.bars = self.printer.live_lines().collect();
             self.out.draw(display.bars.clone())?;
@@ -632,6 +644,8 @@ impl<'a> ProgressDisplay<'a> {
 
     fn draw(&mut self) -> Result<(), Error> {
         let is_foreground = is_foreground_process();
+        // The shell may have written since the last draw. Forget the old display, since erasing
+        // that many lines would remove the shell's text.
         if !is_foreground || self.last_drawn.elapsed() > SUSPENDED_AFTER {
             self.drawn.clear();
         }

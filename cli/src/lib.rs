@@ -1,4 +1,8 @@
 //! The command line: parses arguments, calls the run service, and renders the result.
+//!
+//! Start with `commands`, which has a module for each command. `session` gives them the service and
+//! the terminal, `follow` shows a run in progress, and `render` turns responses into text. All
+//! output passes through `terminal`, which escapes control characters.
 
 mod bench;
 mod commands;
@@ -28,7 +32,8 @@ use session::{BaseSession, Response};
 /// Runs the program. Before the arguments are parsed there is no thread, no file and no runtime.
 pub fn main() -> ExitCode {
     dagmar_daemon::panics::abort_unless_isolated();
-    // The supervisor has to start its process before any thread exists.
+    // This binary is also started as helper processes, such as the supervisor. Dispatch those
+    // first, because the supervisor must start before any thread exists.
     if let Some(exit) = dagmar_worker::reexec::dispatch().or_else(dagmar_evaluator::dispatch) {
         return exit;
     }
@@ -70,6 +75,7 @@ pub fn main() -> ExitCode {
         });
     match result {
         Ok(exit) => exit.into(),
+        // The SDKs leave stderr to the user, and expect an error where the run log would have been.
         Err(failure) if prints_run_log => failure.respond(&response).into(),
         Err(failure) => failure
             .print_to_stderr(&Screen::stderr(error_color(color, as_json)), as_json)

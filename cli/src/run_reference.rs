@@ -38,7 +38,8 @@ impl Reference {
             });
         };
 
-        // Step names contain no colon, so a non-numeric suffix is part of an unknown name.
+        // Only a positive number after the last colon is an attempt. Any other suffix stays part of
+        // the name.
         let (path, attempt) = match rest.rsplit_once(':') {
             Some((path, number)) => match number.parse::<u32>() {
                 Ok(number) if number > 0 && !path.is_empty() => (path, Some(number)),
@@ -83,6 +84,7 @@ pub fn find_by_name_or_id<'a, T>(
     ambiguity: &str,
 ) -> Result<Option<&'a T>, Error> {
     let mut found: Vec<&T> = members.iter().filter(|member| has_name(member)).collect();
+    // A very short query, such as `db`, could match a hexadecimal ID by accident.
     if found.is_empty() && query.len() >= 4 {
         found = members
             .iter()

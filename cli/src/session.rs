@@ -1,4 +1,8 @@
 //! What commands get: the project, the terminal, and the services if they operate on runs.
+//!
+//! Every command gets a [`BaseSession`]. [`BaseSession::select`] extends it to a [`Session`], whose
+//! services hide whether the runs are on a cluster or in the project's directory. Results go to
+//! stdout with [`print_line`] and its relatives; hints and notices go to stderr.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -368,6 +372,7 @@ impl Stderr {
         self.notices().with_progress(move |progress| {
             let is_quiet = stderr.is_quiet.load(Ordering::Relaxed);
             let is_shown = screen.is_live && !is_quiet && !progress.has_ended;
+            // Write if there is a bar to draw, or an earlier bar to erase.
             if stderr.has_bar.swap(is_shown, Ordering::Relaxed) || is_shown {
                 let line = if is_shown {
                     progress_line(progress, &screen)

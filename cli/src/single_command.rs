@@ -1,4 +1,7 @@
 //! A pipeline of one step, for a command or a Python function on the command line.
+//!
+//! `dagmar run -- make test` and `dagmar run report:load` generate the text of a pipeline here,
+//! which is then compiled and recorded like any other.
 
 use dagmar_common::graph::{PythonFunction, check_step_name};
 use serde_json::json;
@@ -11,8 +14,8 @@ pub struct InlinePipeline {
     pub text: String,
 }
 
-/// The step `notebook.ipynb` or `module:function`; None for any other text, since `report.yaml`
-/// could be a function.
+/// The step `notebook.ipynb` or `module:function`. The form `module.function` is not accepted,
+/// because a mistyped file such as `report.yaml` would look like a function.
 pub fn function(text: &str) -> Option<InlinePipeline> {
     if let Some(stem) = text.strip_suffix(".ipynb") {
         let name = stem.rsplit('/').next().unwrap_or_default();
@@ -35,6 +38,7 @@ pub fn command(argv: &[String]) -> InlinePipeline {
 }
 
 fn single(name: &str, step: &str, body: serde_json::Value) -> InlinePipeline {
+    // `success` and `fail` are reserved for terminal steps.
     let is_valid = check_step_name(step).is_ok() && !["success", "fail"].contains(&step);
     let step = if is_valid { step } else { "command" };
     // The compiler reads YAML, of which JSON is a subset.

@@ -1,4 +1,7 @@
 //! Pipeline and parameters as given on the command line.
+//!
+//! [`locate`] finds the file, and [`build`] adds the parameters and the configuration. A Python
+//! program must then be loaded to get its pipeline. [`collect`] does all three.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

@@ -110,6 +110,7 @@ impl<W: Write> Escaper<W> {
             escape_text(chunk.valid(), &mut escaped);
             match str::from_utf8(chunk.invalid()) {
                 Ok(_) => {}
+                // The write ends within a character. Keep its start for the next write.
                 Err(error) if error.error_len().is_none() && chunks.peek().is_none() => {
                     self.incomplete = chunk.invalid().to_vec();
                 }
@@ -147,6 +148,7 @@ fn escape_text(text: &str, escaped: &mut String) {
             escaped.push(character);
         } else if let Some(after_key) = rest.strip_prefix(&*KEY) {
             escaped.push(character);
+            // The key marks this control character as our own, and is not printed itself.
             characters = after_key.chars();
         } else {
             escaped.push_str(&format!("\\u{:04x}", u32::from(character)));

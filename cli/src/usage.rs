@@ -1,4 +1,7 @@
 //! Usage errors, reported with a code like any other error.
+//!
+//! `main` calls [`report`] if clap rejects the command line. It adds tips for the habits of other
+//! tools, such as `dagmar status`, and honours `-o json`.
 
 use std::ffi::OsString;
 use std::io::Write as _;

@@ -106,6 +106,8 @@ impl StepFailures {
             _ => Vec::new(),
         });
         let mut steps = Vec::new();
+        // A composite (a node with frames) usually fails because a step inside it has failed, and
+        // that step has the useful error.
         let mut composite = None;
         for node in nodes.filter(|node| node.status == NodeStatus::Failed) {
             if node.frame_count == 0 {

@@ -3,6 +3,9 @@
 //! Artifacts flow between steps like parameters, with the same visibility rules. Only a hash is
 //! passed, as an output of the kind [`OutputKind::File`]: that of one file, or that of the tree of
 //! all files that a pattern has matched.
+//!
+//! The output's value is a line of words: `HASH SIZE` for a file, or `ROOT HASH FILES SIZE` for a
+//! tree, followed by optional flags such as `not-copied`.
 
 use std::path::{Component, Path};
 use std::sync::Arc;
@@ -195,6 +198,7 @@ impl ArtifactFile {
             match word {
                 EXECUTABLE_FLAG => file.is_executable = true,
                 NOT_STORED_FLAG => file.is_stored = false,
+                // Added by `nest`, and only needed for ordering.
                 _ if word.starts_with(POSITION_PREFIX) => {}
                 _ => return None,
             }
@@ -218,8 +222,8 @@ impl ArtifactFile {
 }
 
 impl ArtifactTree {
-    /// The tree as an output. `paths` is the hash of its paths. A tree with the same paths hides
-    /// this one completely, so it may replace it; any other gets a different key.
+    /// The tree as an output. `paths`, the hash of the tree's paths, is part of the key. So a later
+    /// tree replaces this one only if it has the same paths; otherwise both are kept and overlaid.
     pub fn to_output(&self, paths: Digest) -> OutputValue {
         let TreeRef {
             root,
@@ -330,6 +334,7 @@ pub fn nest(name: &str, value: &Value, position: &[u32]) -> Value {
     };
 
     let mut numbers: Vec<String> = position.iter().map(u32::to_string).collect();
+    // An inner composite may have recorded a position already. The outer one goes before it.
     let (artifact, inner) = text.split_once(POSITION_PREFIX).unwrap_or((&text, ""));
     if !inner.is_empty() {
         numbers.push(inner.to_owned());
@@ -408,6 +413,7 @@ impl PathPattern {
     pub fn new(text: &str) -> Result<PathPattern, PathPatternError> {
         let text = normalize(text)?;
         let (literal, rest) = split_at_wildcard(&text);
+        // The base ends at a whole name: that of `data/img*.png` is `data`.
         let base = match rest {
             "" => literal.clone(),
             _ => literal

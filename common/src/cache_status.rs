@@ -1,4 +1,7 @@
 //! The output that says whether a step reused an earlier result, and if not, why.
+//!
+//! The worker adds it to the outputs of an attempt, so it reaches the run log like any other
+//! output. A hit is stored as `{"from": "etl-7/load"}`, and anything without `from` is a miss.
 
 use serde_json::json;
 

@@ -1,4 +1,7 @@
 //! Code identities that a worker determines while a step runs, such as the digest of an image.
+//!
+//! They are reported as outputs of the attempt. A container uses the same channel to tell its
+//! worker about OOM kills and resource usage, which is why two of the kinds are not identities.
 
 use crate::lease::{OutputSource, OutputValue};
 use crate::output::OutputKind;

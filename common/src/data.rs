@@ -2,6 +2,10 @@
 //!
 //! A reference is a small JSON object, so it can be stored, passed on and put into lists like any
 //! other value. The worker replaces it by a path, or by the object, for the steps that need it.
+//!
+//! ```text
+//! {"dagmar_data": "file", "name": "train.csv", "sha256": "9f86…", "size": 1024}
+//! ```
 
 use std::ffi::OsString;
 use std::ops::Range;
@@ -143,6 +147,7 @@ impl DataRef {
     pub fn to_value(&self) -> Value {
         let sha256 = self.hash().to_string();
         let size = self.size();
+        // `dagmar_data` must be the first key: references are found by `REFERENCE_PREFIX`.
         let json = match self {
             DataRef::File { name, content } => {
                 let name = name_to_json(name);

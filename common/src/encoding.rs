@@ -10,8 +10,8 @@ use bincode::{BorrowDecode, Decode, Encode};
 use thiserror::Error;
 
 const CONFIG: Configuration = config::standard();
-/// A stored length is trusted only as far as the input could hold it, so that a short input cannot
-/// allocate much memory.
+/// bincode allocates a list by its stored length before reading it. Its limit has to be a constant,
+/// so there are two: a low one for inputs up to this size, and a high one for all others.
 const SHORT_INPUT_BYTES: usize = 64 << 10;
 const SHORT_DECODED_BYTES_MAX: usize = 256 * SHORT_INPUT_BYTES;
 const DECODED_BYTES_MAX: usize = 1 << 30;
@@ -70,6 +70,7 @@ pub fn decode_metered<T: Decode<()>, E: From<EncodingError>>(
         bincode::decode_from_reader(&mut reader, CONFIG.with_limit::<DECODED_BYTES_MAX>())
     };
 
+    // bincode's error cannot carry the meter's, so the reader has kept that for us.
     if let Some(refusal) = reader.refusal {
         return Err(refusal);
     }
@@ -80,7 +81,7 @@ pub fn decode_metered<T: Decode<()>, E: From<EncodingError>>(
     Ok(value)
 }
 
-/// It offers no `peek_read`, so every field passes through `read`.
+/// Reports each read to a meter. It does not implement `peek_read`, which would bypass `read`.
 struct MeteredReader<'a, M, E> {
     rest: &'a [u8],
     meter: M,

@@ -1,4 +1,11 @@
 //! The envelope around all stored data: magic, kind, version, length, checksum.
+//!
+//! ```text
+//! "DAGM" | kind u16 | version u16 | body length u32 | CRC-32C u32 | body
+//! ```
+//!
+//! Numbers are little-endian, and the checksum covers the first 12 bytes and the body. Readers tell
+//! a *torn* envelope, which a crash cut short and recovery may discard, from a corrupt one.
 
 use thiserror::Error;
 
@@ -140,6 +147,7 @@ pub fn open_first(
     if magic == PRERELEASE_MAGIC {
         return Err(EnvelopeError::Prerelease);
     }
+    // A torn write can end within the magic, so a prefix of it is accepted here.
     if !MAGIC.starts_with(magic) {
         return Err(EnvelopeError::BadMagic);
     }
@@ -158,6 +166,8 @@ pub fn open_first(
 
     let expected_len = HEADER_BYTES.saturating_add(body_len as usize);
     let Some(body) = bytes.get(HEADER_BYTES..expected_len) else {
+        // A flipped bit in the length also makes the body seem cut short. If that were reported as
+        // torn, recovery would discard this envelope and all valid ones after it.
         return Err(match checksum_at_other_length(bytes, expected) {
             Some(found) => EnvelopeError::Corrupt { expected, found },
             None => EnvelopeError::Torn {
@@ -167,6 +177,7 @@ pub fn open_first(
         });
     };
 
+    // The checksum comes first, so that a corrupt header is not taken for a newer version.
     let found = checksum(&bytes[..12], body);
     if expected != found {
         return Err(EnvelopeError::Corrupt { expected, found });
@@ -193,6 +204,7 @@ pub fn open_first(
 fn checksum_at_other_length(bytes: &[u8], expected: u32) -> Option<u32> {
     let header = &bytes[..8];
     let rest = &bytes[HEADER_BYTES..];
+    // Extend the body's checksum from one candidate end to the next, to read each byte only once.
     let mut body_sum = 0;
     let mut summed = 0;
     for end in (0..=rest.len()).filter(|end| is_at_boundary(&rest[*end..])) {

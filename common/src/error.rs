@@ -1,4 +1,7 @@
 //! The error type for users and API clients: a stable code, a message, a location, and help.
+//!
+//! Callers branch on the [`Code`], never on the message. [`Error::report`] prints a first line such
+//! as `error[E0702]: MESSAGE`, then the details, and each line of help after `try:`.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -337,6 +340,7 @@ pub fn sanitize(text: &str) -> String {
 pub fn escape_invisible(text: &str) -> String {
     let mut out = String::new();
     for c in text.chars() {
+        // Zero-width characters, line separators and bidirectional controls can disguise a name.
         let is_hidden = c.is_control()
             || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
                 | '\u{2060}'..='\u{2069}' | '\u{61c}' | '\u{feff}');

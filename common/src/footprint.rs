@@ -1,7 +1,8 @@
 //! The memory that decoded data takes, estimated from its encoding before it is decoded.
 //!
-//! The estimates use fixed prices, so every build and platform gets the same number. `apply` refuses
-//! and stops runs by them: a change needs a new rule level.
+//! The estimates use fixed costs instead of `size_of`, so every build and platform gets the same
+//! number. The replicated state machine refuses and stops runs by them, and all replicas must
+//! agree. A change therefore needs a new [rule level](crate::rule_level).
 
 /// A decoded string or nested message, without its content.
 const FIELD_BYTES: u64 = 48;
@@ -36,6 +37,7 @@ fn next_delimited_field<'a>(encoded: &mut &'a [u8]) -> Option<&'a [u8]> {
     const FIXED_32: usize = 5;
 
     loop {
+        // The low three bits of a field's tag are its wire type.
         match read_varint(encoded)? & 7 {
             VARINT => {
                 read_varint(encoded)?;

@@ -1,4 +1,6 @@
 //! The variables that a step inherits from its host on a cluster, or locally with `pass_env`.
+//!
+//! This is an allowlist, because the rest of a worker's environment may hold its credentials.
 
 use crate::trace_ids;
 
@@ -44,7 +46,7 @@ const HOST_SETTINGS: [&str; 28] = [
     "SSL_CERT_DIR",
     "REQUESTS_CA_BUNDLE",
     "PIP_CERT",
-    // The headers for the collector stay here, since they hold its password.
+    // `OTEL_EXPORTER_OTLP_HEADERS` is left out, because it may hold the collector's password.
     trace_ids::ENDPOINT,
     trace_ids::TRACES_ENDPOINT,
     "OTEL_EXPORTER_OTLP_PROTOCOL",

@@ -1,4 +1,7 @@
 //! A type for every id, so that two kinds of number cannot be confused.
+//!
+//! A type that ends in `No` is a number or an index within one graph, state or process. One that
+//! ends in `Id` names something beyond that, such as a worker across its restarts.
 
 use std::fmt;
 use std::sync::Arc;
@@ -56,7 +59,8 @@ number! {
     WaitNo(u32)
 }
 number! {
-    /// The number of a lease: restore epoch << 48 | a counter in the state. It only grows.
+    /// The fencing token of a lease: `restore epoch << 48 | counter`. It only grows, so a report
+    /// from a lease that has been replaced is recognized by its lower fence.
     Fence(u64)
 }
 number! {
@@ -88,6 +92,7 @@ number! {
 impl Fence {
     /// Hashes the fence, so that the XOR of several hashes identifies a set of fences.
     pub fn hash(self) -> u64 {
+        // SplitMix64. Raw fences would cancel out too easily: 1 ^ 2 ^ 3 is 0.
         let mut x = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

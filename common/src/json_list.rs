@@ -1,4 +1,8 @@
 //! Splitting a JSON list into the texts of its items, by brackets and strings, without parsing.
+//!
+//! A map takes its items one at a time from a list that may be very large. It needs to keep only a
+//! *cursor*, the byte offset after the opening bracket or a comma: in `[1, [2, 3]]` the cursors are
+//! 1 and 3. The text must be valid JSON, with no whitespace other than spaces after separators.
 
 /// Counts the items; None if the text is not a list.
 pub fn count(list: &str) -> Option<u32> {
@@ -65,6 +69,8 @@ pub fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
             b'"' => position = string_end(bytes, position),
             b'[' | b'{' => depth += 1,
             b']' | b'}' if depth > 0 => depth -= 1,
+            // After the last item the cursor stays on the closing bracket, so the next call ends
+            // here.
             b']' | b'}' if position == start => return None,
             b']' | b'}' => return Some((start as u32, position as u32, position as u32)),
             b',' if depth == 0 => {

@@ -1,5 +1,8 @@
 //! Finds small parts of a JSON text of any size. A tree of the whole text could take 50 times as
 //! much memory.
+//!
+//! The parts of interest are mostly *references*: small objects with a known first key, such as
+//! `{"dagmar_data": …}`, that stand for stored data. Only those are parsed.
 
 use std::ops::Range;
 
@@ -133,6 +136,7 @@ impl<'a> Replacer<'a> {
     }
 
     pub fn finish(self) -> Value {
+        // Nothing was replaced, so share the original text.
         if self.copied == 0 {
             return self.original.clone();
         }

@@ -2,6 +2,8 @@
 //!
 //! Only the worker that runs a task, and the leader when it must inspect a value, read the text. So
 //! neither the log nor the state machine grows with the size of step outputs.
+//!
+//! A reference looks like `{"dagmar_value": "HASH", "bytes": 123456}`.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -55,6 +57,7 @@ pub enum Part<'a> {
 /// The parts whose texts, one after the other, are the value without references.
 pub fn parts(value: &Value) -> impl Iterator<Item = Part<'_>> {
     let mut rest = value.raw_json();
+    // A match yields two parts: the text before the reference now, and its digest on the next call.
     let mut stored = None;
     std::iter::from_fn(move || {
         if let Some(digest) = stored.take() {

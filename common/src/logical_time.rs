@@ -1,4 +1,8 @@
 //! Logical time: the partition and the scheduled time that a run is for.
+//!
+//! A *partition* is the calendar period whose data a run processes. With daily partitions, a run
+//! that is scheduled for 2 December is for 1 December, however late it starts or is retried.
+//! [`bind`] decides this at submission, and passes it to the steps as parameters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,6 +46,7 @@ pub fn bind(
         .parameters
         .iter()
         .any(|parameter| parameter.name == name);
+    // A schedule's time always wins. A manual run keeps the value that the user has given.
     let may_set = context.scheduled_time.is_some() || !values.contains_key(name);
     if is_declared && may_set && graph.settings.binds(name) {
         let time = match context.scheduled_time {
@@ -61,8 +66,8 @@ pub fn bind(
     Ok(())
 }
 
-/// What stands in for the scheduled time of a manual run. Unlike `now`, it is the same when a
-/// request is repeated, which is only recognized if its parameters are equal.
+/// The scheduled time of a manual run: when the schedule was last due. With `now` instead, a resent
+/// request would have other parameters, and would not be recognized as a duplicate.
 fn last_due(graph: &Graph, context: &RunContext, now: WallTime) -> Result<WallTime, Error> {
     let settings = &graph.settings;
     let is_deployed = context.deployment.is_some();

@@ -100,6 +100,7 @@ impl ItemsRequest {
     pub fn digest(&self) -> Digest {
         let mut hash = Sha256::new();
         let mut add = |text: &str| {
+            // The length keeps the texts `ab`, `c` from hashing like `a`, `bc`.
             hash.update((text.len() as u64).to_le_bytes());
             hash.update(text);
         };
@@ -171,6 +172,7 @@ impl ItemsRequest {
             return Ok(text);
         }
 
+        // A pickled Python object can still be iterated if its JSON view is a list.
         let value = Value::from_raw_json(text);
         match python_objects::with_views(&value).raw_json() {
             view if view.starts_with('[') => Ok(view.to_owned()),
@@ -185,6 +187,7 @@ impl ItemsRequest {
         dimensions: &[Dimension],
         catalog: &dyn ItemCatalog,
     ) -> Result<String, ItemsError> {
+        // Count first, so that an oversized matrix is refused before it is built.
         let mut lists = Vec::new();
         let mut bytes = 0;
         let mut combinations = 1_u64;
@@ -212,6 +215,8 @@ impl ItemsRequest {
             columns.push((Value::text(&dimension.key), values));
         }
         let mut object = String::new();
+        // Read `number` in a mixed radix, with one digit for each dimension. In a 2 × 3 matrix,
+        // combination 5 takes the values at 5 / 3 = 1 and 5 % 3 = 2.
         for number in 0..combinations as usize {
             let mut stride = combinations as usize;
             object.clear();

@@ -2,6 +2,9 @@
 //!
 //! Only the author of a value may have its markers replaced by references: a client for its user's
 //! own program, and a worker for a step, within that step's directories.
+//!
+//! For example, `{"dagmar_path": "model.pt"}` becomes a [`DataRef`] once that file is stored.
+//! Resolving somebody else's marker would let them read any file of this host.
 
 use std::ops::Range;
 

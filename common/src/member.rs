@@ -1,4 +1,8 @@
 //! Members of a cluster: their roles, and their names as certificates carry them.
+//!
+//! A member is anybody who authenticates: a person, an API client, a fleet of workers or a
+//! coordinator. A certificate names its holder as `dagmar://CLUSTER/ROLE/NAME`, optionally followed
+//! by `/ID`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -81,6 +85,7 @@ pub struct Grants {
 
 impl Grants {
     pub fn role_in(&self, namespace: &Namespace) -> Option<Role> {
+        // The higher role counts, and `None` is lower than any.
         self.cluster.max(self.namespaces.get(namespace).copied())
     }
 

@@ -1,4 +1,7 @@
 //! Namespaces: what separates the teams of one cluster.
+//!
+//! Each namespace has its own runs, stored data and quota. `default` always exists, and is
+//! represented by absence: no header, an empty protobuf field, and no subdirectory.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -82,6 +85,7 @@ impl Namespace {
 
 impl<C> Decode<C> for Namespace {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        // Validate stored names too, because they become parts of paths.
         let name = Option::<String>::decode(decoder)?;
         Namespace::from_field(&name.unwrap_or_default())
             .map_err(|_| DecodeError::Other("invalid namespace"))

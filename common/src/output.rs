@@ -4,6 +4,8 @@
 //! decide who sees them and a join costs one string comparison for each entry. The key of that map
 //! encodes the kind and the name. Only this module knows how: everything else, the API included,
 //! works with an [`OutputId`]. The key of a parameter with a valid name is that name.
+//!
+//! For example, `rate` is a parameter, `file model.pt` an artifact, and `metric loss` a metric.
 
 use std::sync::Arc;
 
@@ -86,6 +88,7 @@ impl OutputKind {
     /// The key of the output of this kind with a name. Whatever the name is, it decodes as this
     /// kind.
     pub fn key(self, name: &str) -> Arc<str> {
+        // A parameter needs its prefix only if its name, such as `file x`, imitates another kind.
         if self == OutputKind::Parameter && split_prefix(name).is_none() {
             return name.into();
         }

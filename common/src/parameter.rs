@@ -1,4 +1,7 @@
 //! Names of parameters, and the environment variables in which a task finds them.
+//!
+//! A task finds the parameter `rate` in `DAGMAR_PRM_rate`, and usually also in plain `rate`. Magnus
+//! and runnable are other workflow engines, whose pipelines and variables Dagmar supports.
 
 use crate::limits::PARAMETER_NAME_BYTES_MAX;
 

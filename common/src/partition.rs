@@ -78,7 +78,8 @@ pub struct Calendar<'a> {
 impl<'a> Calendar<'a> {
     pub fn new(partitioning: &'a Partitioning) -> Result<Self, Error> {
         let zone = time_zone(&partitioning.time_zone)?;
-        // Fixed at one date, so that all hours are equally long even if the offset changes.
+        // In a zone such as UTC+05:30, hours start at half past. The shift is taken at a fixed date
+        // (2026-01-01), so that all hours are equally long even if the offset changes.
         let reference = Timestamp::constant(1_767_225_600, 0);
         let hour_shift = (-i64::from(zone.to_offset(reference).seconds())).rem_euclid(HOUR_SECONDS);
         Ok(Calendar {
@@ -163,6 +164,7 @@ impl<'a> Calendar<'a> {
     /// Like [`Self::parse`], but refuses a local hour that daylight saving skips or repeats.
     pub fn parse_exact(&self, text: &str) -> Result<PartitionNo, Error> {
         let number = self.parse(text)?;
+        // Only a time with an offset parses as a `Timestamp`, and that is never ambiguous.
         let is_local_hour = self.partitioning.period == Period::Hour
             && text.len() > DATE_BYTES
             && text.parse::<Timestamp>().is_err();

@@ -1,4 +1,7 @@
 //! A plugin as a pipeline, a configuration or a flag selects it: `exec:NAME` with its settings.
+//!
+//! For example, `exec:vault {"mount": "ml"}` selects the program `dagmar-vault`. This module only
+//! parses the selection; the protocol is in `common/integrations`.
 
 use std::fmt;
 use std::str::FromStr;

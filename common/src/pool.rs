@@ -1,4 +1,8 @@
 //! Pools: limits on the number of steps that run at once, across all runs.
+//!
+//! A pool is a named semaphore: after `dagmar pool set db 4`, at most four steps with `pool: db`
+//! hold a *slot* at a time. These are the shared types and messages; the scheduler does the
+//! counting.
 
 use std::fmt;
 

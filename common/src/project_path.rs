@@ -1,6 +1,8 @@
 //! Converts paths between the root of a project and a directory in it.
 //!
 //! That directory is always relative to the root, has no links, and is empty for the root itself.
+//!
+//! From the directory `ml`, the path `../data/a.csv` is `data/a.csv` at the root, and vice versa.
 
 use std::path::{Component, Path, PathBuf};
 

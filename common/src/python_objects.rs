@@ -59,6 +59,7 @@ fn find_object(json: &str, from: usize) -> Option<(Range<usize>, Range<usize>)> 
     let start = from + json[from..].find(PREFIX)?;
     let (view_start, view_end, mut cursor) = json_list::next(json, (start + PREFIX.len()) as u32)?;
     let mut end = view_end as usize;
+    // Skip the fields after the view, up to the closing brace.
     while json.as_bytes()[end] == b',' {
         let (_, field_end, next_cursor) = json_list::next(json, cursor)?;
         end = field_end as usize;

@@ -1,4 +1,8 @@
 //! Reduces output that redraws itself, such as a progress bar, to its final state.
+//!
+//! For example, of `10%\r50%\r100%` only `100%` remains. The filter is a minimal terminal emulator:
+//! plain text passes straight through until a carriage return, and from then on lines are held back
+//! as *rows* for as long as the program may still overwrite them.
 
 use std::mem::take;
 
@@ -97,6 +101,8 @@ impl RedrawFilter {
 
     fn carriage_return(&mut self, out: &mut Vec<u8>) {
         if self.rows.is_empty() {
+            // The current line was passed on as plain text, but may now be overwritten. Take back
+            // as much of it as is still in `out`.
             let held = self.plain_bytes.min(out.len());
             self.plain_bytes -= held;
             self.rows.push(Row {
@@ -136,6 +142,7 @@ impl RedrawFilter {
         self.sequence.push(byte);
         let is_complete = match self.sequence[..] {
             [ESCAPE] | [ESCAPE, b'['] => false,
+            // An ANSI control sequence ends with a byte from `@` to `~`.
             [ESCAPE, b'[', ..] => (0x40..=0x7e).contains(&byte),
             _ => true,
         };
@@ -145,6 +152,7 @@ impl RedrawFilter {
         }
         let sequence = take(&mut self.sequence);
         match &sequence[..] {
+            // Cursor up.
             [ESCAPE, b'[', count @ .., b'A'] => {
                 let count = std::str::from_utf8(count)
                     .ok()
@@ -152,6 +160,7 @@ impl RedrawFilter {
                 self.cursor = self.cursor.saturating_sub(count.unwrap_or(1));
                 self.is_drawn = false;
             }
+            // Erase in line.
             [ESCAPE, b'[', .., b'K'] if self.is_at_start => self.clear_row(out),
             // Drop the colours of a bar, because a redraw may remove the sequence that resets them.
             _ if self.is_at_start || self.is_drawn => {}
@@ -166,6 +175,7 @@ impl RedrawFilter {
         if self.is_at_start {
             self.clear_row(out);
         } else if !self.is_drawn || self.rows[self.cursor].text.len() >= ROW_BYTES_MAX {
+            // This is not a bar: the line has not started with `\r`, or is too long for one.
             self.finish(out);
             return self.pass(&[byte], out);
         }
@@ -178,6 +188,7 @@ impl RedrawFilter {
         if self.is_drawn {
             self.release(self.cursor, out);
         }
+        // The start of this line has left `out` and cannot be replaced, so end it.
         if self.plain_bytes > 0 {
             self.pass(b"\n", out);
         }

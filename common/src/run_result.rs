@@ -1,6 +1,9 @@
 //! The `result` of a pipeline: a value that may contain expressions of a run's final parameters.
 //!
 //! `sdk/python/src/dagmar/runtime/values.py` defines the encoding. The engine only records it.
+//!
+//! For example, `{"dagmar_expression": "parameter", "of": ["score"]}` stands for the final value of
+//! `score`. [`preview`] evaluates simple expressions, so that a result can be shown without Python.
 
 use std::sync::Arc;
 
@@ -72,6 +75,8 @@ impl Evaluator<'_> {
 
         let mut evaluated = serde_json::Map::new();
         for (key, item) in fields {
+            // Another of our encodings, such as a large value. No preview is better than its
+            // internals.
             if key.starts_with(RESERVED_PREFIX) {
                 return None;
             }

@@ -1,4 +1,8 @@
 //! Pipeline schedules: cron expressions, and their translation for crontab, systemd and Argo.
+//!
+//! The `croner` crate parses expressions and matches dates. This module restricts the syntax to
+//! what all those schedulers share, and enumerates the times itself, with its own rules for
+//! daylight saving.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -187,6 +191,7 @@ impl FromStr for CronExpression {
     type Err = CronError;
 
     fn from_str(text: &str) -> Result<Self, CronError> {
+        // Expand a shorthand such as `@daily` to its five fields.
         let shorthand = if text.trim().starts_with('@') {
             CronParser::new().parse(text).ok()
         } else {
@@ -230,6 +235,7 @@ fn normalize(index: usize, word: &str) -> Option<String> {
     let Field { last, max_step, .. } = FIELDS[index];
     let items = word.split(',').map(|item| match item.split_once('/') {
         Some((_, step)) if !step.parse().is_ok_and(|step: u16| step <= max_step) => None,
+        // Not every cron accepts `5/10`, so write it as `5-59/10`.
         Some((first, step)) if !first.contains(['*', '-']) => {
             Some(format!("{first}-{last}/{step}"))
         }
@@ -240,6 +246,7 @@ fn normalize(index: usize, word: &str) -> Option<String> {
     isolated[index] = &field;
     let cron = CronParser::new().parse(&isolated.join(" ")).ok()?;
     let numeric = cron.as_str().split(' ').nth(index)?;
+    // Names have become numbers by now, so any other character is an extension such as `L`.
     numeric
         .chars()
         .all(|c| c.is_ascii_digit() || "*,-/".contains(c))

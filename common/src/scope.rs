@@ -2,6 +2,10 @@
 //!
 //! The map is a treap with hashes of the keys as priorities. Its shape depends only on the set of
 //! names, not on their order of arrival, so a join can skip subtrees that both sides share.
+//!
+//! Each step adds its outputs to the map that it saw, and a step with several predecessors *joins*
+//! their maps. A *rank* is the writer's position in the topological order, so the winner does not
+//! depend on timing. A [`Scope`] stacks one map for each enclosing frame, such as an item of a map.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -87,6 +91,8 @@ impl ValueView {
             };
         };
 
+        // The root with the higher priority stays the root. Split the other tree at its name, and
+        // join the halves with its subtrees. The two cases mirror each other.
         if (b.priority, &b.name) > (a.priority, &a.name) {
             let (left, equal, right) = self.split(&b.name);
             let (rank, value) = match &equal {
@@ -133,7 +139,8 @@ impl ValueView {
     pub fn artifacts(&self) -> ValueView {
         let (_, _, from_first) = self.split(&OutputKind::File.key(""));
         let mut last = OutputKind::File.key("").to_string();
-        // The first key after all those with this prefix, which ends with a space.
+        // The prefix ends with a space, and `!` is the next character. So this is the lowest key
+        // above all artifacts.
         last.replace_range(last.len() - 1.., "!");
         let (artifacts, _, _) = from_first.split(&last);
         artifacts
@@ -183,6 +190,7 @@ impl ValueView {
         if self.ptr_eq(earlier) {
             return true;
         }
+        // Two empty views are `ptr_eq`, so here `earlier` has entries that were removed.
         let Some(node) = &self.0 else { return false };
         let (left, equal, right) = earlier.split(&node.name);
         if !node.left.collect_added(&left, added) {
@@ -257,6 +265,7 @@ impl Node {
         left: ValueView,
         right: ValueView,
     ) -> ValueView {
+        // The values need no comparison, because an equal rank means the same write.
         if rank == self.rank && left.ptr_eq(&self.left) && right.ptr_eq(&self.right) {
             return original.clone();
         }

@@ -1,4 +1,10 @@
 //! The header in which a Python script lists its dependencies (PEP 723).
+//!
+//! ```text
+//! # /// script
+//! # dependencies = ["pandas"]
+//! # ///
+//! ```
 
 const START: &str = "# /// script";
 const END: &str = "# ///";
@@ -12,6 +18,7 @@ pub fn extract(script: &str) -> Option<String> {
         .skip(1)
         .take_while(|line| *line == "#" || line.starts_with("# "))
         .collect();
+    // The last end marker counts, because an earlier one may be inside a multi-line TOML string.
     let end = comments.iter().rposition(|line| *line == END)?;
 
     let mut toml = String::new();

@@ -2,6 +2,9 @@
 //!
 //! Every value is in the attempt's log, in the stream [`LogStream::Metrics`]. The outcome has only
 //! a [`MetricSummary`].
+//!
+//! Here the `step` of a value is its position in a series, such as a training epoch, and not a step
+//! of the pipeline.
 
 mod continuation;
 
@@ -183,6 +186,7 @@ impl MetricSummary {
             let last = entry(&mut self.metrics, name);
             json.as_ref().clone_into(&mut last.json);
             last.count += 1;
+            // A metric with nothing but step 0 is shown as a plain value, not as a series.
             last.is_tracked |= record.is_tracked && record.step.is_some_and(|step| step != 0);
         }
     }
@@ -331,6 +335,7 @@ impl<'a> MetricSource<'a> {
         let summary = MetricSummary::from_outputs(&node.outputs);
         match (node.status, node.attempts.last().map(|last| last.status)) {
             (NodeStatus::Succeeded, Some(AttemptStatus::Succeeded)) => {}
+            // No attempt produced this result, so its summary gets a source of its own.
             (NodeStatus::Succeeded, _) => sources.push(MetricSource {
                 attempt: None,
                 earlier: &[],

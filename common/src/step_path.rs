@@ -39,6 +39,7 @@ pub fn format_step_reference(run: impl std::fmt::Display, dot_path: &str) -> Str
 
 /// What a frame appends to the path of its composite: `[3]` or `.left`.
 pub fn format_frame_key(key: &str) -> String {
+    // The round trip keeps a branch named `01` from being taken for an index.
     let is_index = key
         .parse::<u32>()
         .is_ok_and(|index| index.to_string() == key);
@@ -65,6 +66,7 @@ fn push_name(path: &mut String, name: &str) {
 
 /// Converts a step path from a user or a client to a dot path. Rejects every other spelling.
 pub fn parse_step_path(path: &str) -> Result<String, Error> {
+    // `to_dot_path` accepts anything, so a path is valid only if formatting brings it back.
     let dot_path = to_dot_path(path);
     let expected = format_step_path(&dot_path);
     let has_empty_name = !path.is_empty() && dot_path.split('.').any(str::is_empty);
@@ -76,6 +78,7 @@ pub fn parse_step_path(path: &str) -> Result<String, Error> {
         Code::Usage,
         format!("invalid step path `{}`", sanitize(path)),
     );
+    // Suggest `each[3].fit` for `each.3.fit`, but no spelling that drops the user's brackets.
     let has_only_indices = expected.matches('[').count() >= path.matches('[').count();
     Err(if has_only_indices && !has_empty_name {
         error.with_help(format!("write it as {}", shell_quote(&sanitize(&expected))))

@@ -257,6 +257,7 @@ impl<'t> Template<'t> {
                     OPEN.len() + placeholder.0.len() + 1,
                 )
             } else {
+                // Literal text up to the next `$`. The first byte may be a `$` that opens nothing.
                 let next = rest.bytes().skip(1).position(|byte| byte == b'$');
                 let length = next.map_or(rest.len(), |next| next + 1);
                 (Part::Text(&rest[..length]), length)
@@ -314,6 +315,7 @@ impl<'t> Placeholder<'t> {
         let mut json = found.json.get_or_init(|| found.value.to_json());
         let mut parent = name;
         for field in self.fields() {
+            // A file name that is not UTF-8 is stored as a list of bytes, which is useless as text.
             if field == "name"
                 && let Some(data) = DataRef::from_json(json)
                 && data.name().is_some_and(|name| name.to_str().is_none())

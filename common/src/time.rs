@@ -1,4 +1,8 @@
 //! A type for every clock: log time for durations, wall time for the calendar, boot time for waits.
+//!
+//! Wall clocks jump and differ between machines, and a boot clock means nothing on another machine.
+//! Log time is recorded in the Raft log, so all replicas agree on it. Separate types make it a
+//! compile error to compare one clock with another.
 
 use bincode::{Decode, Encode};
 
@@ -124,6 +128,7 @@ impl WallTime {
     /// year in March, so that a leap day is the last day of its year.
     pub fn civil(self) -> (i64, u8, u8, u8, u8, u8, u32) {
         const DAY: i64 = 86_400_000_000;
+        // Count from 0000-03-01, which is 719,468 days before 1970. An era has 146,097 days.
         let days = self.0.div_euclid(DAY) + 719_468;
         let rest = self.0.rem_euclid(DAY);
         let era = days.div_euclid(146_097);

@@ -27,6 +27,7 @@ pub fn span_id(run: &RunId, path: &str, attempt: u32) -> String {
 
 /// The value of [`TRACEPARENT`] for an attempt.
 pub fn traceparent(run: &RunId, origin: WallTime, path: &str, attempt: u32) -> String {
+    // W3C Trace Context: the version, the trace, the parent span, and the flag "sampled".
     format!(
         "00-{}-{}-01",
         trace_id(run, origin),

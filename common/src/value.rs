@@ -1,4 +1,8 @@
 //! Values of parameters: JSON text in the format of Python's `json.dumps`.
+//!
+//! All values have this one *canonical* spacing and escaping: `{"a":[1,2]}` is kept as `{"a": [1,
+//! 2]}`. So they can be compared and hashed as text, and other modules can find references to
+//! stored data by searching for a fixed prefix.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
@@ -147,6 +151,8 @@ impl<'de> Visitor<'de> for ValidJson {
 fn canonicalize(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     let bytes = json.as_bytes();
+    // `json[..copied]` is already in `out`. Text that needs no change is skipped with `continue`,
+    // and copied in one piece before the next change.
     let mut copied = 0;
     let mut position = 0;
     while let Some(byte) = bytes.get(position) {
@@ -197,6 +203,7 @@ fn write_json_string(text: &str, out: &mut String) {
             '\u{c}' => out.push_str("\\f"),
             ' '..='~' => out.push(c),
             _ => {
+                // JSON writes a character beyond U+FFFF as a surrogate pair.
                 for unit in c.encode_utf16(&mut [0; 2]) {
                     let _ = write!(out, "\\u{unit:04x}");
                 }

@@ -1,4 +1,9 @@
 //! The middleware in front of all methods: authenticates the caller and checks its role.
+//!
+//! For each request, it finds the rule of the path, the credential and the namespace, and checks
+//! them against this coordinator's view of the members. An admitted call counts against its
+//! caller's quota, gets a memory allowance, and runs under a watchdog that ends it if the client
+//! stalls or loses access. Refusals go to the audit log.
 
 pub(crate) mod leased_namespaces;
 mod paths;
@@ -115,6 +120,7 @@ async fn refuse(audit: &Outbox, request: Request, error: Error) -> Response {
     // Some clients treat a response as broken if it arrives before their request ends.
     let body = timeout(DRAIN_TIMEOUT, to_bytes(body, ANONYMOUS_REQUEST_BYTES_MAX)).await;
     let path = head.uri.path();
+    // Without a leader the credential could not be checked, so there is no denial to audit.
     if error.code == Code::Unreachable {
         tracing::debug!(path, "request temporarily rejected: {error}");
         return response;
@@ -206,6 +212,7 @@ impl Authorizer {
 
     /// Decides on a request. Either way, it adds what it has found out to the extensions.
     async fn admit(&self, request: &mut Request) -> Result<(Attempt, Option<Permit>), Error> {
+        // `Caller::of` defaults to the local user, who must not be blamed for an early refusal.
         request.extensions_mut().insert(Caller::Anonymous);
         if let Some(address) = client_address(request) {
             request.extensions_mut().insert(address);
@@ -281,6 +288,8 @@ impl Authorizer {
                 .filter(|member| member.cluster == authority.cluster())
                 .ok_or_else(|| foreign_certificate_error(authority.cluster()))?;
             let is_peer = holder.role == Role::Peer && claims.not_after >= clock::wall();
+            // A follower forwards calls under its own certificate, and names the real caller in a
+            // header. From anybody else, that header is ignored.
             if is_peer && let Some(forwarded) = forwarded_credential(request.headers()) {
                 return Ok(forwarded);
             }
@@ -315,6 +324,7 @@ impl Authorizer {
 
         // A coordinator that has just started may have missed revocations.
         let is_view_reliable = self.members.has_caught_up() || !attempt.credential.is_revocable();
+        // Health checks and metrics must work without a leader, so a stale view will do for them.
         let is_diagnostic = paths::is_diagnostic(attempt.rule);
         if decision.is_ok() && (is_view_reliable || is_diagnostic) {
             return decision;

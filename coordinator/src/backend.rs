@@ -1,4 +1,7 @@
 //! The [`RunBackend`] of a coordinator: live runs are in its state, and ended ones in its archives.
+//!
+//! `coordinator/runs` implements every operation on runs once, on top of this trait. This file
+//! supplies what is specific to a cluster, such as the checks before a run may start.
 
 mod deletion;
 

@@ -29,6 +29,7 @@ impl DiskSpace {
     }
 
     fn is_low(self) -> bool {
+        // `free / total < FREE_PERCENT_MIN / 100`, rearranged for integers without overflow.
         self.free / FREE_PERCENT_MIN < self.total / 100
     }
 }

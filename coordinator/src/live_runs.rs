@@ -1,4 +1,10 @@
 //! The runs of the coordinator in this process, read through its handle.
+//!
+//! A run is *live* while it is in the replicated state, from its submission until it is archived.
+//! Short reads run on the driver's thread. Long ones, such as a whole run log, work on a copy.
+//!
+//! To *stage* a large payload is to send it through the log in chunks, ahead of the command that
+//! refers to it by its hash.
 
 pub(crate) mod change_streams;
 pub(crate) mod commands;
@@ -212,6 +218,7 @@ pub(crate) fn stage(
     part: StagedPart,
     bytes: &[u8],
 ) -> Result<StageOutcome, DriverStopped> {
+    // Half of the limit, because a submission carries both a graph and parameters.
     if bytes.len() <= SUBMIT_INLINE_BYTES_MAX / 2 {
         return Ok(StageOutcome::Ready(Payload::Inline(bytes.to_vec())));
     }

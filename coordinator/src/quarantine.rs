@@ -1,5 +1,8 @@
 //! Protection from a single run: its panics fail only its own work, and an operator can suspend
 //! all work for it outside `apply`.
+//!
+//! If a run keeps crashing the leader, the operator restarts the coordinators with `--quarantine
+//! RUN`. The list is not replicated, so it must never influence the state machine.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! The errors for requests that the state machine has refused or dropped, or that are malformed.
+//!
+//! The state machine answers with a typed [`Refusal`]. This file adds the error code, the message
+//! and the advice. The code matters to clients, which repeat idempotent calls on `Unreachable`.
 
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::RunId;
@@ -72,6 +75,8 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
         Refusal::Member(refusal) => member_error(refusal),
         Refusal::NoSuchPool { name } => dagmar_common::pool::not_found(&name),
         Refusal::Limit(exceeded) => limit_error(&exceeded),
+        // The submission is repeated internally after these, so they surface only if that fails
+        // too.
         Refusal::NotStaged | Refusal::StaleHistory => Error::new(
             Code::Busy,
             "too many concurrent submissions; try again later",

@@ -1,4 +1,8 @@
 //! Disaster recovery: creates a new cluster from a backup, or from a surviving coordinator's log.
+//!
+//! The old cluster may have done more than the restored state knows. So the state is adjusted
+//! before it becomes the first snapshot of a new log: leases end, runs that the store shows as
+//! finished are marked so, and runs that might repeat a non-idempotent step are paused.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -103,7 +107,7 @@ pub fn from_survivor(
         state.apply(position, batch, &mut applied);
     }
 
-    // Before anything changes, since the store may be unreachable.
+    // Read the store before moving the log, so that an unreachable store changes nothing.
     let finished = finished.among_runs_of(&state)?;
     fs::rename(log_dir, old_log_dir).map_err(|error| Error::storage("rename", log_dir, &error))?;
     create_log(state, last_time, log_dir, finished)
@@ -126,8 +130,11 @@ fn create_log(
     };
 
     let last_index = state.last_applied();
+    // Workers get new ids in the new cluster. Remember which were draining, to drain them again.
     let drained = draining_workers(&state);
     apply(&mut state, vec![Command::Restored { cluster }]);
+    // The old cluster may have issued more fencing tokens and history positions than this state
+    // knows. Jump ahead of both, so that none is used twice.
     state.skip_fences_until(clock::wall());
     let names = state.namespaces().names();
     let history_positions = names
@@ -242,7 +249,7 @@ fn draining_workers(state: &State) -> Vec<WorkerHello> {
         .workers()
         .filter(|worker| worker.is_draining && !worker.is_removed);
     let hellos = workers.map(|worker| WorkerHello {
-        // The mapping is its own inverse.
+        // `scoped_worker_id` is its own inverse, so applying it again gives the original id.
         worker: state.scoped_worker_id(worker.id),
         incarnation: worker.incarnation,
         name: worker.name.to_string(),

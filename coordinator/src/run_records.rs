@@ -8,7 +8,7 @@ use dagmar_coordinator_core::query::RunView;
 
 pub(crate) fn record_and_graph(view: &RunView<'_>) -> (RunRecord, Bytes) {
     let graph = Bytes::from(encode(view.graph()));
-    // The state does not hash a graph again when a step has extended it.
+    // Hash the graph here: the state's hash is outdated if a step has extended the graph.
     (
         RunRecord {
             graph: Digest::of(&graph),

@@ -1,4 +1,8 @@
 //! Submissions with a pipeline as YAML: compiled by the evaluator, before anything is proposed.
+//!
+//! Clients without a compiler, such as `curl`, send YAML instead of a graph. That text is
+//! untrusted, so it goes to the *evaluator*, a child process whose crash does not affect the
+//! coordinator. Submissions with a graph pass through here too, to have their conditions checked.
 
 use std::collections::BTreeSet;
 
@@ -44,12 +48,13 @@ fn compile_with(
     evaluator: &Evaluator,
 ) -> Result<v1::SubmitRunRequest, Error> {
     let mut context = submitted_context(&request.context)?;
+    // Approvals and deployments rely on these fields, so a client must not choose them.
     context.submitter = Some(submitter);
     context.first_submitter = None;
     context.deployment = None;
     context.other_initiators.clear();
     if request.run_id.is_empty() {
-        // The same for every retry of the request.
+        // Derive the name from the request id, so that a repeated request gets the same one.
         request.run_id = format!("run-{:.8}", Digest::of(&request.request_id));
         request.run_id_generated = true;
     }

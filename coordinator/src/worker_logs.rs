@@ -1,4 +1,8 @@
 //! Task output from worker daemons: exact copies of their log segments, in a directory per worker.
+//!
+//! A *segment* is an append-only file in which the output of a worker's attempts is interleaved, in
+//! *chunks*. Each chunk carries the *fence* (the lease number) of its attempt. Because the copies
+//! are exact, the offsets that a worker reports with an outcome are valid here too.
 
 pub(crate) mod tombstones;
 
@@ -49,7 +53,8 @@ pub struct WorkerLogs {
 struct LogIndexState {
     /// The length of each segment's complete chunks. A file may be longer after a crash.
     lengths: HashMap<(WorkerId, u32), u64>,
-    /// The segment and chunks of each attempt. A worker can put any fence on its chunks.
+    /// The segment and chunks of each attempt. The key includes the worker, which could otherwise
+    /// forge another worker's output by using its fence.
     attempts: BTreeMap<(Fence, ShortWorkerId), AttemptChunks>,
     /// Why workers currently cannot start steps or store their files.
     faults: BTreeMap<WorkerId, String>,
@@ -129,6 +134,8 @@ impl WorkerLogs {
         }
 
         write_at(&path, offset, bytes).map_err(|e| Error::storage("write", &path, &e))?;
+        // The run was removed while this output was in transit. It had to be written to keep the
+        // offsets in step with the worker's, so erase it in place.
         if is_late {
             let since = SystemTime::UNIX_EPOCH;
             let redacted = log_segments::redact(&directory, number, &inner.redacted, since);
@@ -303,6 +310,8 @@ impl LogReader for WorkerLogs {
             None => return Ok(Some(live)),
         };
         let directory = self.directory(worker);
+        // `from` counts bytes of output, not of the file, so start at the first chunk and skip
+        // ahead.
         let mut position = 0;
         for range in ranges {
             let length = range.end - range.start;

@@ -1,4 +1,7 @@
 //! What the audit log records about a request: the fields with the option `audit`.
+//!
+//! The `.proto` files mark those fields, and they are read here by reflection. So a new method
+//! needs no code to be audited, and an unmarked field of a request stays out of the log.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -122,6 +122,7 @@ impl Scan {
         match content {
             Content::Bytes => {}
             Content::Numbers { width } => {
+                // In a packed list, each varint ends with a byte whose top bit is clear.
                 let last_bytes = bytes.iter().filter(|byte| **byte < 0x80);
                 self.bytes += last_bytes.count() * width;
             }

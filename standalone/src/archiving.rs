@@ -1,4 +1,8 @@
 //! The end of a local run: archive, index entry, and removal of the live directory.
+//!
+//! The *owner*, the process that executes a run, keeps its state in `.dagmar/live/RUN`. That
+//! directory is removed last, so if the owner crashes after writing the archive, `clean_up` in a
+//! later command can finish the job.
 
 use std::fs;
 use std::sync::Arc;
@@ -25,6 +29,7 @@ pub fn archive(
     // gone.
     fs::metadata(live.dir()).map_err(|error| Error::storage("read", live.dir(), &error))?;
     recorded_code::apply(live.dir(), &mut run_log.record.context)?;
+    // The entries are a lazy stream, so `lost` and `has_restored` are set only by `archive::write`.
     let lost = Arc::new(AtomicU64::new(0));
     run_log.entries = logs::with_locations(run_log.entries, live.logs(), lost.clone());
     let has_restored = Arc::new(AtomicBool::new(false));
@@ -43,6 +48,7 @@ pub fn archive(
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
     keep_origin(project, live)?;
+    // A failed delivery does not undo the run, and becomes a warning below.
     let delivered = run_sinks::deliver(project, live.run());
     let summary = RunSummary::of(&manifest.record, &pipeline);
     history.add_to_index(&manifest)?;
@@ -75,6 +81,7 @@ pub fn archive(
     })
 }
 
+/// Carries the stamp that marks the user's own run over from the live directory to the archive.
 fn keep_origin(project: &Project, live: &LiveRun) -> Result<(), Error> {
     if !Stamp::Own.is_on(live.dir()) {
         return Ok(());

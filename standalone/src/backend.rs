@@ -198,6 +198,7 @@ impl StandaloneBackend {
             RunPresence::Owned(owner) if owner.is_starting() => {}
             RunPresence::Owned(_) => match self.with_run(&run, |access| access.summary(&run)) {
                 Ok(current) => summary = current,
+                // The run may have been removed since it was listed.
                 Err(error) if error.code == Code::NotFound => {}
                 Err(error) => self.notices.warn(error),
             },
@@ -216,6 +217,7 @@ impl RunBackend for StandaloneBackend {
         run: &RunId,
         call: impl Fn(&dyn RunAccess) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        // A separate statement, so that the mutex is released before the call.
         let owned = self.owned().get(run).cloned();
         if let Some(access) = owned {
             return call(&*access);
@@ -307,6 +309,7 @@ impl RunBackend for StandaloneBackend {
         }
         nested_runs::refuse_child_runs(&launch.submission)?;
         recorded_code::ensure_snapshot(self, &mut launch.submission)?;
+        // Keep garbage collection away from the uploaded blobs until the run references them.
         let _submission = self.take_submission_lock();
         archiving::clean_up(&self.project)?;
         let pool_warnings = {

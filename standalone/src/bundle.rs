@@ -232,6 +232,7 @@ fn append_inputs(
     };
     let external: Vec<PathBuf> = options.external.iter().map(resolve).collect();
     let mut inputs = HashOnlyFiles::new(project.root(), store, &external);
+    // Somebody else's record could name any local file, which must not end up in the bundle.
     if origin.own().is_none() {
         inputs.ignore_working_tree();
     }
@@ -250,6 +251,7 @@ fn append_inputs(
 
     let listed = add_snapshots(&mut inputs, store, roots, uses)?;
 
+    // Only contents that are nothing but inputs may be left out, not those that are also results.
     let stored: HashSet<Digest> = uses.contents().collect();
     let others = BlobUses::collect(store, |references| {
         references.skip_input_files();
@@ -309,6 +311,7 @@ fn add_snapshots(
         }
     }
 
+    // Blobs go by content, so keep one that an ordinary file shares with a credential file.
     uses.remove_files(&(&credentials - &public));
     Ok(listed)
 }
@@ -324,7 +327,7 @@ fn append_input(
     tar.append_data(&mut header(file.size), name, (&opened).take(file.size))
         .map_err(to_error)?;
 
-    // The file was hashed before it was copied.
+    // Hash the file again, in case it changed between the first hash and the copy.
     opened.rewind().map_err(to_error)?;
     if hash(&opened).map_err(to_error)? != file.hash {
         return Err(changed_while_stored(&file.path));
@@ -517,6 +520,7 @@ fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<()
     for entry in entries.map_err(|error| not_a_bundle(file, &error))? {
         let mut entry = entry.map_err(|error| not_a_bundle(file, &error))?;
         let path = entry.path().map_err(to_error)?.into_owned();
+        // `..`, an absolute path or a link could make an entry land outside the staging directory.
         let is_safe = path
             .components()
             .all(|part| matches!(part, Component::Normal(_)))
@@ -623,6 +627,7 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
         }
         let to_error = |error| Error::storage("write", &to, &error);
         if !to.exists() {
+            // With an imported generation, the run can no longer be trusted as the user's own.
             Stamp::Own.remove_from(&run_directory)?;
             fs::create_dir_all(&run_directory).map_err(to_error)?;
             fs::rename(&from, &to).map_err(to_error)?;

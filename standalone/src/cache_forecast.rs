@@ -1,7 +1,8 @@
 //! Predicts the cache hits of a run in this directory before it starts.
 //!
-//! It rehearses the run, and answers only the hits. What comes after a step that runs is unknown,
-//! since that step may write any file and return any value.
+//! `run --dry-run` *rehearses* the run in an in-memory state machine, and completes only the steps
+//! that would be cache hits. What comes after any other step is unknown, since that step may write
+//! any file and return any value.
 
 use std::sync::Arc;
 
@@ -138,6 +139,7 @@ pub(crate) fn changed_variables(
     let Submission {
         run, tag, context, ..
     } = submission;
+    // The worker computes keys from a start message, so make one up with placeholder ids.
     let name = TrialName {
         namespace: Namespace::DEFAULT,
         run: RunNo::default(),

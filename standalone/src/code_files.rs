@@ -1,4 +1,8 @@
 //! Tells the code of a project from its data, which steps rewrite in every run.
+//!
+//! If a file changes during a run, that matters more for code: steps may have run another version
+//! than was recorded. The test is a heuristic: a known extension, a `#!` line, or a notebook that a
+//! step runs.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};

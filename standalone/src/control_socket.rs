@@ -1,4 +1,7 @@
 //! The socket of a live run's owner, which serves `dagmar.v1` to the user's other terminals.
+//!
+//! A local run has no daemon. Its *owner* is the process that executes it, and commands such as
+//! `dagmar logs` or `dagmar cancel` reach that process with gRPC over this Unix socket.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -141,6 +144,8 @@ fn serve(
                     drop(draining);
                 },
             );
+        // A graceful shutdown waits for open streams, so a stalled client could delay the exit
+        // forever.
         let drain_deadline = async move {
             let _ = drain_started.await;
             tokio::time::sleep(DRAIN_TIMEOUT).await;

@@ -95,6 +95,7 @@ fn request_from_child(project: &Project, request: &Request) -> io::Result<Respon
     let mut response = Vec::new();
     if let (Some(mut stdin), Some(mut stdout)) = (child.stdin.take(), child.stdout.take()) {
         stdin.write_all(&request.encode_to_vec())?;
+        // The child reads its request up to the end of the input.
         drop(stdin);
         stdout.read_to_end(&mut response)?;
     }
@@ -124,6 +125,7 @@ pub fn accept(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
     let _ = io::stdout()
         .write_all(&response.encode_to_vec())
         .and_then(|()| io::stdout().flush());
+    // The parent waits for the end of stdout, so this is what lets it return.
     let _ = close_output();
     started
 }

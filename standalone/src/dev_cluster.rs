@@ -1,5 +1,8 @@
 //! A development cluster on this machine: real coordinator and worker processes, with their data
 //! and logs in one directory.
+//!
+//! `dagmar dev` starts it. The processes can outlive that command, so `cluster.json` records their
+//! pids and addresses for the commands that later stop, kill or restart them.
 
 use std::fs::{self, File};
 use std::net::{TcpListener, TcpStream};
@@ -173,6 +176,7 @@ impl DevCluster {
             ));
         }
 
+        // Only coordinators have an address.
         let (restarted, _) = if process.address.is_empty() {
             self.spawn_worker(name, &manifest.addresses())?
         } else {
@@ -347,6 +351,7 @@ impl DevCluster {
 
     /// Whether a process is alive, judged by this cluster's directory in its command line.
     fn is_running(&self, process: &DevProcess) -> bool {
+        // The pid alone is not enough: an unrelated process may have it by now.
         let line = fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
         let data = self.directory.join(&process.name);
         line.split(|byte| *byte == 0)
@@ -448,7 +453,7 @@ impl StartedCluster {
             self.children
                 .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
         }
-        // Processes may have been restarted since.
+        // Read the manifest again: processes that were restarted since have new pids.
         self.cluster
             .stop_all(&self.cluster.read_manifest()?.unwrap_or(self.manifest))
     }
@@ -471,7 +476,7 @@ impl StartedCluster {
         let members = addresses.join(",");
         for (name, address) in names.iter().zip(addresses) {
             let (coordinator, child) = match cluster.spawn_coordinator(name, address, &members) {
-                // A single coordinator can use any port.
+                // The port of the last start may be taken. Without peers, any other port will do.
                 Err(_) if names.len() == 1 => cluster.spawn_coordinator(name, "", "")?,
                 spawned => spawned?,
             };
@@ -557,7 +562,7 @@ fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
                 status: RunStatus::Succeeded,
                 ..
             }) => {
-                // Otherwise it would be listed among the user's pipelines.
+                // Remove the probe, or it would be listed among the user's pipelines.
                 let run_ids = vec![run.to_string()];
                 return client
                     .remove(v1::RemoveRunsRequest {

@@ -1,4 +1,8 @@
 //! Downloads of ended runs from a cluster or a shared store, with their output and their blobs.
+//!
+//! `dagmar import` and the export of a remote run use this. A cluster sends a run log and a stream
+//! of output, from which a local archive is written; a shared store has archives that can be
+//! copied. Either way the record is untrusted, so the run's directory loses its `Own` stamp first.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -103,6 +107,7 @@ fn check_importable(record: &RunRecord, run: &RunId) -> Result<(), Error> {
         ));
     }
 
+    // An archive is immutable, so a run that can still change cannot have one.
     if record.status == RunStatus::Running {
         return Err(
             Error::new(Code::StillRunning, format!("{run} has not ended yet"))
@@ -228,7 +233,9 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
         }
     }
 
+    // A removal covers all generations up to its own. `None`, for no removal, is less than any.
     archives.retain(|(_, entry)| removals.get(&entry.run) < Some(&entry.generation));
+    // Earlier generations first, because the loop skips any that is not newer than the local one.
     archives.sort_by_key(|(_, entry)| match &entry.kind {
         EntryKind::Archive { run, .. } => (entry.generation, run.summary.ended_at),
         _ => Default::default(),
@@ -305,6 +312,8 @@ fn with_local_locations(entries: RunLogEntries, mut output: OutputCopier) -> Run
         // Identical frames have no output, or their log locations would differ.
         if let RunLogEntry::Node(node) = &mut entry {
             for attempt in &mut node.attempts {
+                // An attempt without output on the cluster may have run here, before the run was
+                // sent.
                 attempt.log = match attempt.log {
                     Some(_) => output.copy_remote(&node.path, attempt.number),
                     None => output.copy_local(node.path.clone(), attempt.started_at),
@@ -350,6 +359,7 @@ impl OutputCopier {
             end = fragment.end;
         }
 
+        // Without an end marker, the cluster could not deliver all of this attempt's output.
         let Some(end) = end else {
             self.lost.fetch_add(1, Ordering::Relaxed);
             return self.segments.finish(fence, 0, false).location;
@@ -381,6 +391,7 @@ impl OutputCopier {
         location
     }
 
+    /// Log segments are keyed by fence. The copy needs only distinct ones, so it counts from 1.
     fn start_attempt(&mut self) -> Fence {
         self.attempts += 1;
         self.segments.start(Fence(self.attempts));

@@ -1,4 +1,8 @@
 //! The in-process cluster of one live run: one replica and one worker, connected by a channel.
+//!
+//! A local run uses the same coordinator and worker as a real cluster. This module wires them
+//! together, with `InProcessWorker` in place of the network. The worker's *stages* prepare and
+//! store the files of each attempt; a *fence* is the token of an attempt's lease.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -169,6 +173,7 @@ impl EmbeddedCluster {
         let incarnation = identity.incarnation.number;
         tracing::debug!(?mode, cpus, incarnation, "starting the embedded cluster");
 
+        // Start the worker first: the coordinator needs to know which leases it still holds.
         let mutexes = settings.state_dir().join(MUTEXES);
         let blockers = Blockers::default();
         let config = executor_config(settings, &mutexes);
@@ -296,6 +301,7 @@ fn open_log(live_dir: &Path, mode: OpenMode) -> Result<OpenLog, Error> {
     };
 
     let mut log = log.map_err(|error| corruption::open_log_error(live_dir, &error))?;
+    // Otherwise the replayed run could start steps before the cancel command arrives.
     log.starts_with_command |= mode == OpenMode::Cancel;
     Ok(log)
 }

@@ -1,4 +1,9 @@
 //! A run that this process executes, from claiming its name to archiving it.
+//!
+//! The process *claims* the live directory `.dagmar/live/RUN`, opens an embedded cluster (the
+//! *engine*) on it, and serves a socket for other terminals. The caller follows the returned
+//! `ForegroundRun`, and calls `finish` when the run has ended. Detached runs do the same in a child
+//! process.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -52,6 +57,7 @@ pub(crate) fn launch(
         _ => claim(project, &submission.run, submission.is_id_generated)?,
     };
 
+    // The claim may have added a suffix. The name is final now, so the engine must not change it.
     submission.run = live.run().clone();
     submission.is_id_generated = false;
     if !live.is_retry() && has_own_pipeline(project, &submission.context) {
@@ -197,7 +203,8 @@ impl FirstCommand {
         match result {
             Ok(()) => Ok(true),
             Err(error) if error.code == Code::NotFound => Ok(false),
-            // Only the archive is missing.
+            // The last owner died after the run had ended. Continue, so that the archive gets
+            // written.
             Err(error) if error.code == Code::RunEnded => Ok(true),
             Err(error) => Err(error),
         }

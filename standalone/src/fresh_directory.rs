@@ -3,6 +3,9 @@
 //! It is part of the run's live directory, so it survives an interruption and ends with the run.
 //! It has the path of the working tree below a root of its own, so that a relative path that leaves
 //! it finds only what was put there.
+//!
+//! For example, a reproduction of `/home/a/project` runs in
+//! `.dagmar/live/RUN/project/home/a/project`.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -89,6 +92,8 @@ fn fill(
         .canonicalize()
         .map_err(|error| Error::storage("find", directory, &error))?;
 
+    // Files that were recorded only by hash come from the working tree. Hash the copy, since the
+    // original could change at any moment.
     for (path, content) in Tree::new(hashed)?.files() {
         let from = working_tree.join(path);
         let to = new_path(&directory, path)?;
@@ -107,6 +112,7 @@ fn fill(
     for path in &contents.credential_paths {
         copy_credentials(working_tree, &directory, Path::new(path))?;
     }
+    // These links leave the project. They come last, so that no file is written through them.
     for (path, target) in &contents.links {
         let link = new_path(&directory, Path::new(path))?;
         symlink(target, &link).map_err(|error| Error::storage("create", &link, &error))?;

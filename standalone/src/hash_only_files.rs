@@ -1,5 +1,9 @@
 //! Files that a run has recorded only by hash: the large files of its snapshots, and the inputs in
 //! its traces. While the originals are unchanged, they can become blobs with those hashes.
+//!
+//! `dagmar export` uses this to make a bundle self-contained, and `dagmar shell` to complete its
+//! copy of the project. Files are taken smallest first, within a budget of bytes. Those that are
+//! left out are reported as `Omissions`.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::File;
@@ -213,6 +217,7 @@ impl<'a> HashOnlyFiles<'a> {
         let mut selection = StoredInputs::default();
         let mut taken = HashSet::new();
         for HashOnlyFile { size, path, hash } in files {
+            // Equal files share one blob, which is charged only once.
             let size = if taken.contains(&hash) { 0 } else { size };
             let is_private = self.is_private(&path) || is_secret(&self.root.join(&path));
             if is_private || size > *remaining_bytes {
@@ -321,6 +326,7 @@ impl<'a> HashOnlyFiles<'a> {
             None => regular_file::open(&self.root.join(&wanted.path)).map_err(to_omission)?,
         };
         let size = file.metadata().map_err(to_omission)?.len();
+        // Check the size first, to avoid hashing a large file in vain.
         if !is_verified && size != wanted.size {
             return Err(Omission::Changed);
         }

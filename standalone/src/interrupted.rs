@@ -1,4 +1,8 @@
 //! Read-only view of an interrupted run: replays its log, starts and writes nothing.
+//!
+//! A run is interrupted if its process died before archiving it. Its Raft log says which attempts
+//! were leased, and the worker's records (the *leftovers*) say which of them really started. That
+//! matters for *guarded* leases: those of steps that must not run twice.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,6 +49,7 @@ fn replay(live_dir: &Path, leftovers: Leftovers) -> Result<InterruptedRuns, Erro
         .iter()
         .filter(|(_, open)| has_started(open))
         .map(|(fence, _)| *fence);
+    // Without the worker's records, any leased attempt may have started.
     let was_requested = |fence| !leftovers.has_records || leftovers.open.contains_key(&fence);
     let runs = InterruptedRuns::replay(
         state,

@@ -1,5 +1,9 @@
 //! Brings back the files of the steps that a retry or `--use-cached` keeps, before other steps run
 //! in the working tree.
+//!
+//! For example, a retry keeps `prepare`, but another run has since overwritten its `clean.csv`. The
+//! file is restored from the catalog. A file that is in the way may also be the user's edit, so it
+//! is replaced only if a step appears to have written it, and its content is stored first.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
@@ -110,7 +114,7 @@ impl KeptFiles {
 
         kept.unsaved = overwriting.unsaved;
         let restoration =
-            Restoration::plan((&traced, &Tree::new(stored)?), &live, None, &|_, _| true);
+            Restoration::plan(&traced, &Tree::new(stored)?, &live, None, &|_, _| true);
         kept.traced = restoration.map_err(|conflict| conflict_error(&conflict, run))?;
         Ok(kept)
     }
@@ -292,6 +296,8 @@ impl<'a> Overwriting<'a> {
             self.unsearched = Some(runs.into_iter().rev().map(|run| run.run_id).collect());
         }
 
+        // Reading the writes of a run is expensive, so go newest first, and stop at the first
+        // match.
         while !self.outputs.contains(&hash) && hash != Digest::of(b"") {
             let Some(run) = self.unsearched.as_mut().and_then(Vec::pop) else {
                 return Ok(false);
@@ -325,6 +331,8 @@ impl<'a> Overwriting<'a> {
             });
             if was_running {
                 let is_discarded = self.plan.discards(&step.path);
+                // If kept and discarded steps overlapped, `Discarded` wins: the file may be
+                // invalid.
                 writer = writer.max(if is_discarded {
                     Writer::Discarded
                 } else {

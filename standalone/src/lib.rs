@@ -1,4 +1,8 @@
 //! Runs in a directory, without a server: an embedded coordinator and worker for each live run.
+//!
+//! Start at `StandaloneBackend`, on which `dagmar-runs` builds every operation. All state is in the
+//! project's `.dagmar`: `live/` has the runs that are not archived yet, `runs/` the archives, and
+//! `catalog/` the blobs. The process that executes a run is its *owner*.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

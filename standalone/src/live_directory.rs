@@ -1,4 +1,9 @@
 //! Live runs: a directory claimed with `mkdir`, and a lock that the owner holds until it exits.
+//!
+//! The owner is the process that executes the run. The kernel releases `.dagmar/live/RUN/lock` when
+//! that process dies, so a directory with a log and a free lock is an interrupted run. Readers take
+//! the same lock in shared mode. A second lock, `live/.claims`, makes `mkdir` and locking appear
+//! atomic.
 
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
@@ -115,6 +120,8 @@ impl LiveRun {
             if let Some(live) = lock_run(project, run)? {
                 return Ok(Some(live));
             }
+            // If a shared lock is possible, only readers are in the way, and they are worth waiting
+            // for.
             let is_owned = matches!(lock_to_read(&project.live_dir(run))?, ReadLock::Denied);
             if is_owned || started_at.elapsed() >= READERS_TIMEOUT {
                 return Ok(None);
@@ -193,7 +200,8 @@ impl LiveRun {
         Ok(())
     }
 
-    /// Spares only save work, so errors are ignored.
+    /// Keeps the run's unpacked inputs as *spares* for later runs. They only save work, so errors
+    /// are ignored.
     fn keep_spares(&self, catalog: &Path) {
         // A run that starts holds this lock while it discards spares without a stamp.
         let Ok(claims) = private_files::open(&self.dir.with_file_name(CLAIMS)) else {
@@ -215,6 +223,7 @@ fn create_live_dir(dir: &Path) -> Result<bool, Error> {
     if presence_in(dir)?.is_some() {
         return Ok(false);
     }
+    // A process claimed the name, but died before its run was accepted.
     remove_dir(dir)?;
     fs::create_dir(dir).map_err(|error| Error::storage("create", dir, &error))?;
     Ok(true)
@@ -270,6 +279,7 @@ pub fn with_interrupted_run<T>(
     let dir = project.live_dir(run);
     match lock_to_read(&dir)? {
         ReadLock::Denied => Ok(None),
+        // The binding holds the lock until `read` returns.
         _shared => read(&dir).map(Some),
     }
 }

@@ -1,4 +1,8 @@
 //! Copies an ended run to the locations that Magnus and runnable use, for existing scripts.
+//!
+//! Dagmar runs the pipelines of these two tools. If a configuration names their run log store or
+//! catalog, the run log is copied to `LOCATION/RUN.json`, and the artifacts and output to
+//! `LOCATION/RUN/`. A location is a directory or a bucket.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};

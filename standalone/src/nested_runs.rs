@@ -1,4 +1,8 @@
 //! Runs that are started by a step of another run.
+//!
+//! A step may call `dagmar run` itself. These checks refuse the cases in which the inner run would
+//! be killed, lost or deadlocked. The enclosing step is recognized by a variable in the environment
+//! of this process or of an ancestor.
 
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{self, NodeKind, Wait};
@@ -80,6 +84,7 @@ pub fn check_pools(project: &Project, graph: &graph::Graph) -> Result<(), Error>
         return Ok(());
     };
 
+    // Pools name their holders without the attempt, which follows the last colon.
     let holder = enclosing.trial.rsplit_once(':').map(|(step, _)| step);
     let is_held_by_enclosing = |pool: &PoolId| {
         let occupancy = pool_locks::occupancy(&project.mutexes(), pool);

@@ -1,5 +1,7 @@
-//! Artifacts of earlier steps in the working tree. They never replace a file that the user has
-//! edited, because the catalog has no copy of that.
+//! Keeps artifacts from overwriting the user's edits. A step that runs in the working tree has the
+//! artifacts of its `get` unpacked there. So before a step of a live run is retried, or a single
+//! step runs with `--from`, these checks look for *unsaved* files: those whose content the catalog
+//! could not bring back.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,8 @@
 //! The pools of a directory.
+//!
+//! A pool limits how many steps run at once, across runs. Local runs share no coordinator, so a
+//! pool is a directory with its size and a lock file for each slot. Workers take the locks; this
+//! module only sets and reports the pools.
 
 use std::collections::BTreeSet;
 

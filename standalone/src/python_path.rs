@@ -1,5 +1,9 @@
 //! Makes Python import the project's packages from a fresh directory, although `pip install -e` or
 //! `PYTHONPATH` point to the working tree.
+//!
+//! The fresh directory has the recorded code of a reproduction or a retry. Without this, its steps
+//! would import today's code. An entry such as `/home/a/project/src` is replaced by `src` in the
+//! fresh directory, and editable packages are shadowed through `PYTHONPATH`.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -47,6 +51,7 @@ fn redirected(
 
 /// The copy in `directory` of a directory in the canonical `working_tree`, if it exists.
 fn counterpart(path: &Path, working_tree: &Path, directory: &Path) -> Option<PathBuf> {
+    // A relative entry already starts at the step's own directory.
     if !path.is_absolute() {
         return None;
     }
@@ -85,6 +90,7 @@ fn mapped_dirs(finder: &str) -> Vec<PathBuf> {
         .lines()
         .find(|line| line.starts_with("MAPPING"))
         .unwrap_or_default();
+    // Every second piece is inside quotes: a name, its path, the next name, and so on.
     let texts: Vec<&str> = line.split('\'').skip(1).step_by(2).collect();
     let pairs = texts
         .chunks_exact(2)

@@ -94,7 +94,8 @@ impl RecordedCode {
         let (stop, stopped) = bounded::<()>(0);
         let shared = checker.clone();
 
-        // Without the thread, a change counts against all attempts.
+        // If the thread cannot start, the final check still finds every change, but cannot tell
+        // which attempts ended before it.
         let _ = spawn_thread("code-watch", move || poll(&shared, &stopped, &notices));
         Some(CodeWatch {
             checker,
@@ -125,6 +126,8 @@ fn poll(shared: &Mutex<Option<Checker>>, stopped: &Receiver<()>, notices: &Sende
             let _ = notices.send(format!("{names} changed; steps use the files on disk"));
         }
 
+        // Check often while the run is young, and back off so that checks take at most 2% of the
+        // time.
         let usual = (started.elapsed() / 10).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
         pause = usual.max(check_started.elapsed() * PAUSE_FACTOR);
     }
@@ -298,6 +301,7 @@ impl Checker {
             return;
         };
 
+        // Read the clock first: a file may change after the scan has passed it.
         let now = clock::wall();
         let files = watched.baseline.take_changed_files();
         for path in &files {
@@ -402,6 +406,7 @@ pub fn apply(live: &Path, context: &mut RunContext) -> Result<(), Error> {
         .split_first_chunk()
         .filter(|(sum, body)| Digest::of(body).0 == **sum);
     let Some(saved) = intact.and_then(|(_, body)| RunContext::from_bytes(body).ok()) else {
+        // The run can go on without this file, but nothing can vouch for its code any more.
         for identity in &mut context.code_identities {
             identity.add_doubt("the record of later changes is corrupt");
         }

@@ -2,6 +2,9 @@
 //!
 //! The caller answers only what it can foresee, and the rest of the run waits forever. So that an
 //! unanswered trial holds back nothing but its successors, there are no limits on concurrency.
+//!
+//! `cache_forecast` drives it for `run --dry-run`, so a dry run follows the coordinator's real
+//! rules.
 
 use dagmar_common::graph::{self, CompositeMode, Graph, PLACEMENT_WILDCARD};
 use dagmar_common::ids::{Fence, Incarnation, LogIndex, RunNo, Session, Term, WorkerId};
@@ -87,6 +90,7 @@ impl Rehearsal {
         while self.state.has_agenda() {
             self.apply_entry(Command::Continue);
         }
+        // `requests` is a stack. Reverse the new ones, so that they are popped in their own order.
         self.requests[first_new..].reverse();
         reply
     }

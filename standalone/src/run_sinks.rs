@@ -1,4 +1,8 @@
 //! Delivery of an ended local run to its sinks, with one attempt for each.
+//!
+//! A sink is an outside system that the run's configuration names, such as an SQL run log store or
+//! MLflow. There is no daemon that could try again, so a run that missed its run log store is noted
+//! in `undelivered/`, and sent along with a later run.
 
 use std::fs;
 use std::sync::OnceLock;
@@ -103,6 +107,7 @@ fn store_run_logs(project: &Project, run: &EndedRun<'_>) -> Result<(), Error> {
         let Ok(earlier) = check_run_id(&entry.file_name().to_string_lossy()) else {
             continue;
         };
+        // A record that came from elsewhere could name any address.
         if project.is_own(&earlier)
             && with_run(project, &earlier, |_, run| send(SinkKind::RunLogStore, run)).is_ok()
         {

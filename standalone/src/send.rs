@@ -1,4 +1,8 @@
 //! Moves a stopped run of a directory to a cluster, where it continues as its next generation.
+//!
+//! The transfer is planned like a retry. The current code, the kept results and the checkpoints are
+//! uploaded, and the kept steps go with the submission. A `sent_marker` then keeps the run from
+//! continuing here as well.
 
 use std::collections::BTreeMap;
 
@@ -84,6 +88,8 @@ impl Transfer<'_> {
             reuse,
             ..submission.into()
         });
+        // An error may be just a lost response. Clear the marker only if the cluster confirms that
+        // it does not have the new generation.
         if started.is_err() && self.check_name(&archive).is_ok() {
             sent_marker::clear(project, run)?;
         }

@@ -63,6 +63,7 @@ impl StepShell {
             SingleStep::extract(&pinned, Some(&format_step_path(path)), values, inputs, runs)?;
         step.make_interactive();
         let task = step.task();
+        // The step's real command may never run, so it must not be expected to produce anything.
         task.catalog.put.clear();
         task.returns.clear();
         if is_in_place {
@@ -222,6 +223,7 @@ fn run_shell(dir: &Path) -> io::Result<()> {
             OsStr::from_bytes(&entry[equals + 1..]),
         ))
     });
+    // Put the directory first in `PATH`, so that typing `step` finds the script.
     let mut path = dir.as_os_str().to_owned();
     let inherited = entries
         .clone()

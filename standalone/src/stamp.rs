@@ -2,6 +2,9 @@
 //!
 //! A stamp is an empty file whose name has the inode and the creation time of its directory. The
 //! file system chooses both when the directory is made, so they cannot be prepared elsewhere.
+//!
+//! A `.dagmar` can arrive in somebody's tarball, and Dagmar executes what it holds. An ordinary
+//! marker file would be copied along; a copied stamp has the wrong name for its new directory.
 
 use std::fs;
 use std::io;

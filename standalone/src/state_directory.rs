@@ -1,4 +1,8 @@
 //! Checks of a state directory that may have arrived with a cloned or unpacked project.
+//!
+//! Dagmar executes, writes and deletes files in `.dagmar`. A hostile project could ship one in
+//! which `live` is a link to the user's home, for example. `Project::open` runs these checks before
+//! any path in it is used.
 
 use std::fs;
 use std::path::Path;

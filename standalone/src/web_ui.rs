@@ -1,4 +1,8 @@
 //! The web UI on a loopback port, for a directory, a bundle or a cluster.
+//!
+//! This is the server of `dagmar ui`. It answers API calls itself for a directory or a bundle (an
+//! exported run), and proxies them for a cluster. Any local user can connect to a loopback port, so
+//! calls need the random token in the URL that the command prints.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;

@@ -1,4 +1,7 @@
 //! Support for steps that run directly in the project directory.
+//!
+//! This implements the traits through which `dagmar-runs` and `dagmar-submission` reach the user's
+//! files and this machine's worker. Most methods delegate to the module of their topic.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -61,7 +64,7 @@ impl WorkingTree for StandaloneBackend {
     }
 
     fn salt(&self) -> Option<Salt> {
-        // Without it, the inputs that need it are reported as unchecked.
+        // An error is ignored: without the salt, the inputs that need it are reported as unchecked.
         ResultCache::next_to(&self.project.catalog())
             .existing_salt()
             .ok()
@@ -101,6 +104,7 @@ impl WorkingTree for StandaloneBackend {
         submission: &mut Submission,
         plan: &RetryPlan,
     ) -> Result<(), Error> {
+        // Plan once to learn which paths to lock against the steps of other runs.
         let files = self.kept_files(recorded, submission, plan, UnknownFile::Refuse)?;
         let run = &submission.run;
         let paths = files.locked_paths(self.project.root());
@@ -123,6 +127,7 @@ impl WorkingTree for StandaloneBackend {
         if submission.context.in_place_snapshot.is_none() {
             return Ok(());
         }
+        // The submission's snapshot was taken before the files were restored.
         crate::recorded_code::replace_snapshot(self, &submission.graph, &mut submission.context)
     }
 

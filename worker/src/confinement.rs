@@ -36,7 +36,7 @@ static HAS_LANDLOCK: LazyLock<bool> = LazyLock::new(|| {
 });
 
 static CAN_HIDE_PROCESSES: LazyLock<bool> = LazyLock::new(|| {
-    // The mounts end with the thread.
+    // Probe on a throwaway thread, whose mount namespace disappears with it.
     let probe = thread::Builder::new().spawn(hide_processes);
     let can_hide = probe.is_ok_and(|probe| matches!(probe.join(), Ok(Ok(()))));
     if !can_hide {
@@ -74,6 +74,7 @@ impl Overlay {
 impl Confinement {
     /// Allows writes below these paths, besides temporary files and devices.
     pub fn new(mut writable: Vec<PathBuf>, overlays: Vec<Overlay>) -> Confinement {
+        // Only `/` has no parent, and granting it lifts the restriction altogether.
         let is_limited = writable.iter().all(|path| path.parent().is_some());
         writable.extend(SHARED_DIRS.map(PathBuf::from));
         writable.push(std::env::temp_dir());
@@ -85,6 +86,8 @@ impl Confinement {
 
     /// Makes the command start confined, or not at all.
     pub fn apply_to(&self, command: &mut Command) {
+        // `None`: the kernel lacks Landlock, so go on without it. `Some(None)`: the setup has
+        // failed, so the child must refuse to start.
         let ruleset = HAS_LANDLOCK.then(|| {
             self.ruleset()
                 .inspect_err(|error| warn!("cannot set up Landlock: {error}"))
@@ -146,7 +149,8 @@ fn hide_processes() -> io::Result<()> {
     unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
     // The host's later mounts still arrive here, but ours do not reach the host.
     mount(c"none", c"/", libc::MS_REC | libc::MS_SLAVE, c"")?;
-    // Kernels that would apply the option to the host's /proc too do not know this spelling.
+    // Not `hidepid=2`: kernels before 5.8 would apply that to the host's /proc too, whereas they
+    // reject `invisible`.
     let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     mount(c"proc", c"/proc", flags, c"hidepid=invisible")
 }

@@ -4,6 +4,10 @@
 //! the agent and the resources of the host. It only exchanges messages with them, so it never
 //! touches a path or the data of a step, and no tenant can keep it from serving the others
 //! (decision 0099).
+//!
+//! The *agent* is the sans-I/O state machine of the lease protocol. A *tenant* runs the trials of
+//! one namespace, and sends its reports in batches called *letters*. A *fence* is the unique number
+//! of a trial's lease.
 
 mod cpu_weight;
 mod mailbox;
@@ -179,7 +183,8 @@ impl WorkerDriver {
             return Err(failure.describe(&id));
         }
 
-        // Lease rule L7: a lease that the first hello does not list would end, although it runs.
+        // Lease rule L7: the coordinator ends every lease that the first hello does not list. So
+        // for tenants that are still adopting, list the leases from their records.
         let late: Vec<TenantId> = driver
             .tenants
             .iter()
@@ -364,6 +369,7 @@ impl WorkerDriver {
             }
             let (reply, receiver) = oneshot::channel();
             replies.push(receiver);
+            // For a stalled tenant `reply` is dropped, which makes the caller retry later.
             if !tenant.is_stalled() {
                 let is_idle = self.owners.values().all(|owner| owner != id);
                 tenant.send(Request::Purge {
@@ -470,6 +476,7 @@ impl WorkerDriver {
         self.make_room();
         self.deliver();
 
+        // Carrying out an output can produce an input, such as a refused trial.
         if !self.inputs.is_empty() {
             (self.host.wake)();
         }
@@ -524,6 +531,7 @@ impl WorkerDriver {
             let Some(tenant) = self.tenants.get_mut(id) else {
                 return;
             };
+            // For example, a stuck tenant recovers after the driver has killed its trials.
             if !tenant.end(fence) {
                 return;
             }
@@ -540,6 +548,8 @@ impl WorkerDriver {
         if std::mem::replace(&mut tenant.phase, Phase::Running) == Phase::Adopting {
             self.restore(id, recovery, Phase::Running);
         } else {
+            // After a late adoption, the agent assumes that all of these trials run. Report those
+            // that turned out to have ended.
             for lease in recovery.leases {
                 let input = match lease.state {
                     RecoveredState::Running { .. } => continue,
@@ -698,6 +708,7 @@ impl WorkerDriver {
         };
         let host = self.host.clone();
         let id = id.clone();
+        // Killing can block, so it gets a thread of its own.
         let kill = move || {
             supervisor.kill_supervisor_and_tasks();
             host.report(id, vec![Report::Killed(fences)]);

@@ -23,6 +23,7 @@ pub fn remove_all(path: &Path) -> io::Result<()> {
         Err(Errno::NOTDIR | Errno::LOOP) => return fs::remove_file(path),
         opened => opened?,
     };
+    // A pass may miss the directories that it has moved to the top, so repeat until none moves.
     while empty_dir(root.as_fd(), root.as_fd(), 0)? {}
     fs::remove_dir(path)
 }

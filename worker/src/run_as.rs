@@ -156,6 +156,7 @@ pub fn helper_command(program: impl AsRef<OsStr>) -> Command {
 /// that steps cannot open themselves. Calls may be nested. Starting a process inside fails.
 pub fn impersonate<T>(work: impl FnOnce() -> T) -> T {
     let _restore = match current() {
+        // In a nested call the thread is no longer root, and only the outer call switches back.
         Some(run_as) if rustix::process::geteuid().is_root() => Some(
             run_as
                 .assume()
@@ -276,7 +277,8 @@ impl RunAs {
     /// Recursively transfers ownership of a directory to the user. Other steps may replace what the
     /// user already owns with links, so each directory is opened once and transferred last.
     pub fn chown_tree(&self, path: &Path) -> io::Result<()> {
-        // Steps may have put hard links to the files of others into a directory of theirs.
+        // Leave a directory alone that the user owns already. A step may have put hard links to
+        // other users' files there, and would become their owner.
         if fs::symlink_metadata(path)?.uid() == self.uid {
             return Ok(());
         }
@@ -328,6 +330,8 @@ impl RunAs {
         let groups = rustix::process::getgroups()?;
         set_thread_groups(&self.groups)?;
         let restore = RestoreRoot { group, groups };
+        // The user ID changes last, since only root may change groups. Only the effective IDs
+        // change, which leaves the way back open.
         set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
         set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
         Ok(restore)

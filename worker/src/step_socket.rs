@@ -126,6 +126,8 @@ fn receive(
             Err(_) => thread::sleep(RETRY_DELAY),
         }
 
+        // Drop the oldest rather than the newest, so that silent connections cannot lock out
+        // others.
         if callers.len() > IDLE_CONNECTIONS_MAX
             && let Some(oldest) = callers.pop_front()
         {

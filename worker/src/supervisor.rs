@@ -1,5 +1,10 @@
 //! The supervisor's client: starts or adopts a supervisor, sends requests, and reads its events on
 //! a thread.
+//!
+//! The supervisor is the separate process that owns the processes of steps, so that they can
+//! survive a restart of the daemon; the next daemon then *adopts* it. If the supervisor itself
+//! dies, this file *sweeps*: it kills every process that has the supervisor's *mark* in its
+//! environment.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -269,7 +274,8 @@ impl SupervisorClient {
         while !rest.is_empty() {
             match (&self.socket).write(rest) {
                 Ok(written) => rest = &rest[written..],
-                // A step can stop its supervisor, which must not stop its tenant.
+                // The write timed out. A step may have sent SIGSTOP to its supervisor, which would
+                // block this thread forever.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.resume(),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
@@ -521,6 +527,7 @@ impl Reader {
             let _ = self.socket.shutdown(Shutdown::Both);
         }
 
+        // Discard what is left, up to the end of the stream.
         while matches!(self.socket.read(&mut [0; 4096]), Ok(1..)) {}
         if !expected {
             kill_all(SWEEP_TIMEOUT, |pid| {

@@ -230,6 +230,7 @@ impl TrialRecords {
     fn compact(&mut self) -> io::Result<()> {
         let mut bytes = self.header.clone();
         seal_all(&self.open, &mut bytes);
+        // Reset first: after a crash, a shorter file with the old watermark would look truncated.
         self.watermark.reset()?;
         self.file = AtomicFile::write(&self.path, &bytes, Durability::Full)?;
         self.is_directory_synced = true;

@@ -1,4 +1,7 @@
 //! Files at paths that a submitter controls: opened as the task user, and only if they are regular.
+//!
+//! A worker may run as root. Without this, a step could leave a link to `/etc/shadow` where an
+//! output is expected, or a named pipe that blocks its reader forever.
 
 use std::fs::File;
 use std::io;

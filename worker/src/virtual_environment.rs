@@ -132,6 +132,7 @@ impl VirtualEnvironment {
         let name = if is_locked { lockfile } else { requirements };
         let base = directory.join(&task.environment.base_dir);
         let path = package_files::named_by(task).map(|path| directory.join(path));
+        // `text` collects everything that decides the packages. Its hash names the directory.
         let mut text = format!("{version}\n{is_locked}\n{}\n", packages.join("\n"));
         let Requirements {
             file,

@@ -1,4 +1,7 @@
 //! Benchmark baselines, measured in the same session: bare spawn loops, xargs and bare commits.
+//!
+//! Absolute numbers depend on the machine. A "bare" measurement does the same work without Dagmar,
+//! so the ratio shows the engine's overhead.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -74,6 +77,7 @@ pub fn xargs(tasks: u32, threads: usize) -> anyhow::Result<Option<Timed>> {
     input
         .write_all(numbers.as_bytes())
         .context("xargs stopped reading")?;
+    // Close the pipe, or xargs would wait for more input forever.
     drop(input);
     let status = child.wait().context("waiting for xargs")?;
     if !status.success() {

@@ -1,4 +1,7 @@
 //! `dagmar bench --on`: the same graphs on a cluster, timed from the client.
+//!
+//! A hop is the time between the starts of two consecutive steps in a chain. With `--concurrent`, a
+//! large second run is submitted meanwhile, to show how much it delays the hops.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -31,6 +34,7 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         .map(|stubs| with_unique_name(submission_of_stubs(stubs)))
         .transpose()?;
 
+    // Start the clock only now, so that building the graphs is not measured.
     let started_at = Instant::now();
     let run = cluster.submit(measured.into())?.run;
     let submitted = started_at.elapsed();

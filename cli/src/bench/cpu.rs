@@ -38,7 +38,7 @@ fn to_duration(time: libc::timeval) -> Duration {
 pub fn resident_trimmed() -> u64 {
     // SAFETY: malloc_trim takes no pointer and may be called at any time.
     unsafe { libc::malloc_trim(0) };
-    // If the kernel cannot reset the peak, earlier use counts too.
+    // Writing 5 resets the peak; see proc(5). If that fails, the peak includes earlier use.
     let _ = std::fs::write("/proc/self/clear_refs", "5");
     resident()
 }

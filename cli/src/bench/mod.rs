@@ -1,4 +1,8 @@
 //! `dagmar bench`: one graph through the embedded engine or a cluster, compared with baselines.
+//!
+//! The tasks do next to nothing, so the result is the engine's own overhead. Throughput is counted
+//! in trials (executions of a task). Latency is measured in hops: the time between the starts of
+//! two consecutive steps in a chain.
 
 mod baseline;
 mod cluster;
@@ -243,10 +247,12 @@ fn measure_embedded(
     let nodes = work.nodes;
     let mut embedded = open_embedded(directory)?;
     let handle = embedded.handle().clone();
+    // Subscribe before submitting, so that the end of a short run is not missed.
     let watched = handle.watch(WatchFilter::Lifecycle)?;
     let submission = submission(1, "bench", work);
     let background = background_stubs.map(submission_of_stubs);
 
+    // The encoded graph is already in memory, but should count as part of the run's cost.
     let memory_before = cpu::resident_trimmed().saturating_sub(submission.graph.len() as u64);
     let cpu = CpuTime::now();
     let started_at = Instant::now();
@@ -266,6 +272,7 @@ fn measure_embedded(
     }
 
     check_succeeded(&handle, number, nodes)?;
+    // Take the peak before reading the run log, which needs memory of its own.
     let memory_peak = cpu::resident_peak();
     let runs = embedded.runs();
     let hops = if is_chain {
@@ -283,6 +290,7 @@ fn measure_embedded(
         }
     };
 
+    // Stop before reading the CPU time: child processes count only once they have been reaped.
     embedded.stop();
     if let Some(reason) = embedded.failure() {
         bail!("the engine failed: {reason}");

@@ -83,6 +83,7 @@ pub fn execute(
         },
         page_token: String::new(),
     })?;
+    // The API returns the newest records first. Print them in order of time, like a log.
     found.records.reverse();
     match arguments.output {
         OutputFormat::Json => print_json(&found.records.iter().map(audit::json).collect())?,

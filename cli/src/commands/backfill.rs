@@ -1,4 +1,7 @@
 //! `dagmar backfill`: runs a deployed pipeline for a range of partitions.
+//!
+//! A partition is the period, such as one day, that a run processes. The coordinator starts the
+//! runs, so a backfill continues after this command exits; `--wait` only polls it.
 
 use std::time::Duration;
 
@@ -163,6 +166,7 @@ fn create(
                 ));
             }
         }
+        // No backfill was created: this is a dry run, or no partition matches.
         None if !is_text => {}
         None if partitions.is_empty() => print_line("no partition matches; nothing to run")?,
         None => {
@@ -211,6 +215,7 @@ fn wait(
 ) -> Result<v1::Backfill, Error> {
     let mut shown = String::new();
     let mut interval = POLL_INTERVAL_MIN;
+    // A cancelled backfill may still have runs that are stopping.
     while backfill.running > 0
         || matches!(
             backfill.state(),

@@ -1,4 +1,7 @@
 //! `dagmar catalog`: listings, downloads and lineage of artifacts, and garbage collection.
+//!
+//! The catalog is the content-addressed store of the files that steps `put` (artifacts). The
+//! lineage of a file is the chain of steps and inputs that produced it, or that used it.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -170,6 +173,7 @@ fn parse_selector(
     session: &Session,
     argument: &Path,
 ) -> Result<Option<v1::ArtifactSelector>, Error> {
+    // Split the bytes, because a path need not be UTF-8.
     let mut parts = argument
         .as_os_str()
         .as_bytes()
@@ -190,6 +194,7 @@ fn list(
     let with_hashes = request.recursive;
     let mut out = stdout();
     let mut is_first = true;
+    // A listing can be huge, so print each page as it arrives, and write the JSON array by hand.
     for page in session.service.list_artifacts(request)? {
         for artifact in page?.artifacts {
             match output {

@@ -1,4 +1,8 @@
 //! `dagmar cluster`: the coordinators of a cluster.
+//!
+//! The coordinators form a Raft group. A new one joins by itself as a learner, which only receives
+//! the log, and becomes a voter once it has caught up. So `add` changes nothing: it waits for that
+//! promotion, or explains how to start the coordinator.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -195,6 +199,7 @@ fn replace(
         .iter()
         .filter(|member| member.replica_id != old.replica_id)
         .collect();
+    // Resolve `--by` before the removal, which cannot be undone.
     let named = by
         .map(|by| find_new_member(members, remaining.clone(), by))
         .transpose()?;
@@ -211,7 +216,8 @@ fn replace(
 
     let all: Vec<&str> = remaining.iter().map(|member| &*member.address).collect();
     let message = format!("{removed}; remaining coordinators: {}", all.join(", "));
-    // With an odd number of members, the new one became a voter before this command.
+    // An even number of members suggests that the replacement has yet to join, so explain how. With
+    // an odd number, it has already become a voter.
     if remaining.len().is_multiple_of(2)
         && let Some(Coordinator { peer_address, .. }) =
             remaining.iter().find(|member| member.is_reachable)

@@ -62,7 +62,8 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
         is_graph_only: true,
         ..source
     };
-    // So are passed variables and the directory, unless another engine runs it.
+    // A graph file also gets its `pass_env` values and its directory when it is run. An export must
+    // capture both now, because another engine starts it.
     if arguments.to == CompileTarget::Graph {
         source.read_variable = None;
         source.project = Default::default();

@@ -1,4 +1,7 @@
 //! `dagmar completion` and `dagmar man`: shell completion and manual pages.
+//!
+//! The generated script contains no list of commands. It calls `dagmar` on each Tab press, so that
+//! run IDs and step names can be completed too; see `crate::completion`.
 
 use std::io::Write;
 use std::path::PathBuf;

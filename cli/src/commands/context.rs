@@ -1,4 +1,8 @@
 //! `dagmar context`: joins clusters, and manages the saved credentials.
+//!
+//! A context is a saved name for a cluster's addresses, a credential and a namespace, as in
+//! kubectl. A direct connection uses a client certificate, obtained with a join token. An
+//! `https://` URL uses an API token instead.
 
 use std::path::Path;
 
@@ -157,6 +161,7 @@ fn discover_coordinators(endpoints: &AddressList, path: &Path) {
         ));
         MemberCertificate::save_addresses(path, endpoints)
     });
+    // The join has succeeded, and the context works with the addresses that the user gave.
     if let Err(error) = result {
         tracing::warn!("cannot discover the other coordinators: {error}");
     }

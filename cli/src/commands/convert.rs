@@ -26,6 +26,7 @@ pub struct ConvertArguments {
 
 /// Reports the conversion of each file, and writes the result if an output directory is given.
 pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandResult {
+    // Check all inputs and targets first, so that a wrong argument leaves no partial output.
     let texts = arguments
         .files
         .iter()

@@ -1,4 +1,7 @@
 //! `dagmar deploy`: stores a version of a pipeline on a cluster.
+//!
+//! A version is a template for later runs: the compiled graph, the code and the given parameters.
+//! Triggers and `dagmar run NAME` start runs from it without a working tree.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,7 @@
 //! The hidden command of the background process that executes a detached run.
+//!
+//! A local run has no daemon, so `dagmar run --detach` starts a second `dagmar` process with this
+//! command and hands the run over to it.
 
 use dagmar_standalone::detached;
 

@@ -1,4 +1,9 @@
 //! `dagmar execute-step`: executes one step of an exported run, or finalizes the run.
+//!
+//! Users do not call this: it is the command of each container in a workflow exported to Argo or
+//! Step Functions. That engine decides what runs when, and the containers share their state through
+//! an object store. The plan holds the graph and the context that were uploaded at export. Frames
+//! are the items or branches of a composite step, over which the engine fans out.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -97,6 +102,8 @@ pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandRe
 
     let node = run.execute_step(path, &print_output)?;
     let exit = report(session, arguments, &node);
+    // With `--repeated`, any other exit code than 0 makes the engine run the step again. That is
+    // wanted only if the step was stopped before it had a result.
     let is_final = node.status.has_ended() || run.is_past_deadline();
     Ok(if arguments.repeated && is_final {
         Exit::Success
@@ -113,6 +120,8 @@ fn open(
     session.state()?.prepare()?;
     let store = ExportStore::open(&arguments.store, &session.state()?.catalog())?;
     let mut plan = ExportPlan::fetch(&store, &arguments.plan)?;
+    // The graph is already compiled. This only binds the parameters, which arrive in environment
+    // variables, and the logical time.
     let source = PipelineSource {
         file: plan.download_graph(&store)?,
         environment: source::environment(),

@@ -1,4 +1,7 @@
 //! `dagmar export`: writes an ended run to a bundle.
+//!
+//! A bundle is a tar file with the record, logs and files of a run. `dagmar import` loads it, and
+//! commands such as `show` read it directly. For exports of pipelines, see `export_pipeline`.
 
 use std::path::PathBuf;
 

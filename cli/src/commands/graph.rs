@@ -80,6 +80,7 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
         .into());
     }
 
+    // An existing file wins over a run of the same name, but only a run has a timeline.
     if let Some(reference) = target
         && (arguments.timeline || !is_pipeline(reference))
     {
@@ -235,6 +236,7 @@ fn expand(
             ..<_>::default()
         };
         let mut inner = service.timeline(run, &query)?;
+        // Not all rows fit. The failed ones are more useful than the first few.
         if inner.total > inner.rows.len() as u64 {
             query.statuses = vec![NodeStatus::Failed];
             inner = service.timeline(run, &query)?;

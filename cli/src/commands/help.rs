@@ -117,6 +117,7 @@ fn topic_help(topic: &str) -> Result<String, Error> {
     for explanation in &dagmar_compiler::explain(topic) {
         parts.push(explanation_help(topic, explanation));
     }
+    // Exact matches win. Point to a guide as well, unless the text already does.
     if !parts.is_empty() {
         if let Some(best) = best
             && best.relevance >= Relevance::Heading

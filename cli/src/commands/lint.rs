@@ -50,6 +50,8 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
         }
     }
 
+    // A Python program that cannot be loaded is a finding like any other, so JSON readers get the
+    // usual report instead of an error object.
     let mut source = match source {
         Err(error) if error.code == Code::BadPipeline && arguments.output == OutputFormat::Json => {
             let file = arguments.file.as_deref().map(|file| file.to_string_lossy());

@@ -75,6 +75,7 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
         .with_replayed(replayed.clone());
     let has_output = print_chunks(session, &target, &chunks, &interrupts, &mut printer)?;
 
+    // No output can mean a silent step or a wrong name. Only the run log tells them apart.
     if !has_output {
         check_exists(session, &target)?;
     } else if arguments.follow {
@@ -107,7 +108,7 @@ fn print_chunks(
                 return Err(Failure::Interrupted);
             }
         }
-        // Followers see each line as soon as it is written.
+        // Flush whenever we have caught up, so that `--follow` shows each line without delay.
         if chunks.is_empty() {
             let lines = printer.live_lines().collect();
             printer.writer().draw(lines)?;

@@ -96,6 +96,8 @@ fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>
     };
 
     let (mut runs, has_more) = list_runs(service, query.clone(), limit)?;
+    // A run that has been live for long may be older than the listed ones. Fetch all live runs, and
+    // drop the oldest ended runs to make room for them.
     if has_more && query.admits(RunStatus::Running) {
         let live = ListRunsQuery {
             statuses: vec![RunStatus::Running],

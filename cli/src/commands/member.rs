@@ -1,4 +1,7 @@
 //! `dagmar member`: lists the members of a cluster and changes their roles.
+//!
+//! A member is an identity that may call the cluster: a person, an API client or a fleet of
+//! workers. The coordinators are managed with `dagmar cluster` instead.
 
 use std::path::Path;
 
@@ -78,6 +81,7 @@ impl RoleScope {
 pub struct UnknownRole;
 
 pub fn parse_role(text: &str) -> Result<Role, UnknownRole> {
+    // `Peer` is the role of coordinators, and cannot be granted.
     let role = Role::parse(text).filter(|role| *role != Role::Peer);
     role.ok_or(UnknownRole)
 }

@@ -91,6 +91,8 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
             .then_some(arguments.max_points.unwrap_or(0)),
         MetricsFormat::Svg => Some(arguments.max_points.unwrap_or(CHART_POINTS)),
     })?;
+    // A table is first loaded without series, which are expensive. Load it again only if it will
+    // show curves.
     let has_series = |row: &MetricRow| row.metrics.values().any(|metric| metric.count > 1);
     if format == MetricsFormat::Table && rows.len() <= CURVES_MAX && rows.iter().any(has_series) {
         rows = load(Some(TABLE_POINTS))?;

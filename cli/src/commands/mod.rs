@@ -1,4 +1,8 @@
 //! The commands: one module for each, with its arguments.
+//!
+//! [`execute`] dispatches to them. Commands that operate on runs get a `Session`, whose service is
+//! a cluster, the project's directory or a bundle (a file from `dagmar export`). The others get
+//! only the `BaseSession`.
 
 mod approve;
 mod audit;
@@ -240,6 +244,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
     check_namespace(session, command, on)?;
     let bundle = take_bundle(command);
     let is_local = matches!(command.scope(), CommandScope::Directory);
+    // Lazy, so that commands such as `lint` neither connect nor open the state directory.
     let with_runs = || match &bundle {
         Some(file) => session.on_bundle(file),
         None if is_local => session.select(None, token_file),
@@ -277,7 +282,8 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         Command::Backfill(arguments) => backfill::execute(&with_runs()?, arguments),
         Command::Dev(arguments) => dev::execute(&with_runs()?, arguments),
         Command::ExecuteStep(arguments) => {
-            // Below a project on a shared volume, all containers would use one state directory.
+            // Do not search parent directories for a project: on a shared volume, all containers
+            // would then use the same state directory.
             let session = session.detached().select(None, token_file)?;
             execute_step::execute(&session, arguments)
         }
@@ -323,6 +329,7 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         }
         Command::Bench(arguments) => success(bench::embedded(with_runs()?.state()?, arguments)),
         Command::Detached => detached::execute(&with_runs()?),
+        // `main` dispatches the real supervisor before it parses arguments.
         Command::Supervisor => Ok(Exit::Usage),
     }
 }
@@ -434,12 +441,14 @@ fn take_bundle(command: &mut Command) -> Option<String> {
         _ => return None,
     };
 
+    // A slash separates both directories and the step, as in `out/run.tar/fit`, so try each prefix.
     let mut ends = reference
         .match_indices('/')
         .map(|(at, _)| at)
         .chain([reference.len()]);
     let end = ends.find(|end| is_bundle(Path::new(&reference[..*end])))?;
     let file = reference[..end].to_owned();
+    // The bundle is opened like a directory of runs, in which `@latest` finds its run.
     reference.replace_range(..end, "@latest");
     Some(file)
 }

@@ -26,6 +26,7 @@ pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
     if error.kind() != ErrorKind::DisplayHelp {
         return None;
     }
+    // clap stops at `--help` without returning the other arguments, so parse again without it.
     let words = std::env::args_os().filter(|word| word != "--help" && word != "-h");
     let Arguments { command, color, .. } = Arguments::try_parse_from(words).ok()?;
     let Command::Run(RunArguments {

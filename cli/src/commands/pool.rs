@@ -1,4 +1,6 @@
 //! `dagmar pool`: limits how many steps run at once, across all runs.
+//!
+//! A pool is a named semaphore: a step with `pool: warehouse` holds one of its slots while it runs.
 
 use clap::{Args, Subcommand};
 use dagmar_common::record::display::format_count;

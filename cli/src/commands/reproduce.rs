@@ -1,4 +1,7 @@
 //! `dagmar reproduce`: runs past runs again on their recorded inputs, and compares all results.
+//!
+//! By default it uses the recorded code, to check that a result is reproducible. With
+//! `--with-changes` it uses the working tree, which makes past runs a regression test.
 
 use std::path::PathBuf;
 
@@ -104,6 +107,7 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
         let report = match reproduce(session, arguments, &original) {
             Ok(Some(report)) => report,
             Ok(None) => return Ok(Exit::Cancelled),
+            // A run whose files are gone counts as not verified, and does not stop the others.
             Err(Failure::Error(refusal)) if refusal.code == Code::FilesMissing => {
                 for line in error::lines(&refusal, &session.err).iter() {
                     session.hint(line);

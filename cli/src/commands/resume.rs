@@ -25,6 +25,8 @@ pub fn execute(session: &Session, arguments: &ResumeArguments) -> CommandResult 
     let started = session
         .service
         .resume(&run, new_request_id()?, follow_options.start_mode())?;
+    // An interrupted local run has lost its process, so this one executes it and must stay. A
+    // paused run continues in its own process or on its cluster.
     if started.foreground.is_some() {
         return follow::to_end(session, started, follow_options);
     }

@@ -1,4 +1,7 @@
 //! `dagmar retry`: continues an ended or paused run, and keeps the results that are still valid.
+//!
+//! The run keeps its ID. This module turns the flags into a request; the service decides which
+//! steps run again, and returns that as a plan.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -87,6 +90,8 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         entries,
     } = run_log;
 
+    // The log stream includes the attempts before the retry. Note them, so that `--logs` skips
+    // them.
     let earlier = if arguments.logs {
         Some(last_attempts(entries)?)
     } else {
@@ -121,6 +126,7 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
     let started = session
         .service
         .retry(request, follow_options.start_mode())?;
+    // Without a plan, the steps were restarted within a run that is still live.
     let Some(plan) = &started.plan else {
         follow::report_start(session, &started);
         return report_live_retry(&record, &options.selection);

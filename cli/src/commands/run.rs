@@ -1,4 +1,8 @@
 //! `dagmar run`: compiles a pipeline, submits it, and follows the run.
+//!
+//! The pipeline can be a file, text on stdin (from the SDKs), or a single command or function. All
+//! become a `PipelineSource` and take the same path from there. The name of a deployed pipeline is
+//! handled in `deployed`.
 
 mod deployed;
 
@@ -104,6 +108,7 @@ pub struct RunArguments {
 /// `has_target` is whether the user has chosen where to run: `--on`, `DAGMAR_ADDR` or `--local`.
 pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) -> CommandResult {
     session.set_quiet(arguments.verbosity.quiet);
+    // A deployed pipeline is already on the cluster, so there is nothing to compile.
     if let Some((name, inherited)) = deployed::of_earlier_run(session, arguments)? {
         return deployed::execute(session, &name, inherited, arguments);
     }
@@ -116,6 +121,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         .with_options(run_options(arguments)?)?;
     let (source, recorded_step) = load_source(session, &builder, arguments)?;
     let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
+    // If the configuration selects another engine, such as Argo, write its workflow instead.
     if builder.needs_export(&pipeline) && !arguments.dry_run {
         return export(session, &source, &pipeline, None, None, arguments.output);
     }
@@ -129,7 +135,8 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         pipeline = builder.select_step(&source, pipeline, step, recorded_step)?;
     }
 
-    // A single step declares no parameters, and only its output is of interest.
+    // For a single command or `--step`, omit the warnings and stream the step's output. A pipeline
+    // from a program is inline too, but is not a single step.
     let is_program = is_on_stdin(arguments) || source.python.is_some();
     let is_single = (pipeline.is_inline && !is_program) || step.is_some();
     if !arguments.verbosity.quiet && !is_single {
@@ -145,6 +152,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         return dry_run(session, submission, use_cached, arguments.output);
     }
 
+    // Inside a step on a cluster, do not start a local run on the worker by accident.
     if !has_target {
         nested_runs::check_not_on_cluster()?;
     }
@@ -172,6 +180,7 @@ fn deployed_name<'a>(
 ) -> Result<Option<&'a str>, Error> {
     let has_key = arguments.idempotency_key.is_some();
     match deployed::name(arguments) {
+        // Without a cluster, a bare name is more likely a mistyped file, and is reported as one.
         Some(name) if has_key || !session.service.shares_working_tree() => Ok(Some(name)),
         _ if has_key => {
             let message = "--idempotency-key only applies to a deployed pipeline";

@@ -1,4 +1,7 @@
 //! `dagmar schedule`: runs pipelines on a schedule on this machine.
+//!
+//! No Dagmar process stays running: systemd or cron calls `dagmar schedule start`. Schedules on a
+//! cluster come from `dagmar deploy` instead.
 
 use std::path::{Path, PathBuf};
 

@@ -48,6 +48,8 @@ pub fn execute(
     let session = &local.on_cluster(cluster);
 
     let reused = reused_steps(started.plan.as_ref().map_or(0, |plan| plan.reused_count));
+    // Suggested commands get `--namespace` added unless they have `--local`. This one reads the
+    // directory, which has no namespaces.
     let target = if session.namespace_flag().is_some() {
         " --local"
     } else {

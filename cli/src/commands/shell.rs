@@ -1,4 +1,7 @@
 //! `dagmar shell`: a shell in a step of an earlier run.
+//!
+//! The shell is itself a temporary local run, which gets the recorded parameters and files of that
+//! step.
 
 use clap::Args;
 use dagmar_common::error::{Code, Error};

@@ -1,4 +1,8 @@
 //! `dagmar show`: a run or a part of it, as tables or as the run log in JSON.
+//!
+//! A run log is a stream with an entry for each step and each frame (an item or branch of a
+//! composite step). It can be huge, so the tables are filled in one pass and keep only the rows
+//! that they will show.
 
 use std::time::Duration;
 
@@ -294,6 +298,8 @@ fn eta_line(
 
 /// The table of steps, below the description of the selected one.
 fn step_lines(steps: StepTable, graph: &[u8], target: &RunTarget, screen: &Screen) -> Vec<String> {
+    // The graph only supplies descriptions and words such as "items". Decode it only if needed, and
+    // do without it on an error.
     let graph = if steps.has_composites() || target.path.is_some() {
         decode(graph).ok()
     } else {
@@ -344,6 +350,7 @@ fn closing_lines(
         lines.push(format!("  next   dagmar resume {run}"));
     } else if let Some(retry) = retry {
         lines.push(String::new());
+        // A bundle is read-only, so its run must be imported before a retry.
         if let Some(file) = bundle {
             lines.push(format!("  next   dagmar import {}", shell_quote(file)));
         }

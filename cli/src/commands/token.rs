@@ -1,4 +1,7 @@
 //! `dagmar token`: grants and revokes access to a cluster.
+//!
+//! A join token is short-lived, and is exchanged for a client certificate by a user or a worker. An
+//! API token (`--for`) is itself the credential, and is sent with each request.
 
 use std::path::Path;
 
@@ -174,8 +177,9 @@ fn create(
             created.token_id
         ));
     } else {
-        // An address that works from here also works from other hosts, unless it is loopback. A URL
-        // does not accept client certificates.
+        // Suggest the address that this command used, unless other hosts cannot join there: it is
+        // loopback, or a URL, which accepts no client certificates. Then use the address that the
+        // coordinator reports, if any.
         let is_unsuitable = address.is_loopback() || address.scheme == Scheme::Https;
         let is_local_only = is_unsuitable && created.address.is_empty();
         let address = if is_unsuitable && !is_local_only {

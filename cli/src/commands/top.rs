@@ -59,6 +59,7 @@ pub fn execute(session: &Session, arguments: &TopArguments) -> CommandResult {
         let height = render::Screen::stdout(session.color).height;
         let mut out = stdout();
         out.write_all(terminal::trusted(CLEAR_SCREEN).as_bytes())?;
+        // Leave a row for the cursor, or the first line would scroll off the screen.
         for line in lines.iter().take(height.saturating_sub(1)) {
             writeln!(out, "{line}")?;
         }
@@ -85,6 +86,7 @@ fn wait_for_quit(interrupts: &Receiver<()>, has_keyboard: bool) -> bool {
 fn read_keys_without_blocking(mode: &mut Termios) {
     mode.local_modes
         .remove(LocalModes::ICANON | LocalModes::ECHO);
+    // With both at 0, a read returns at once even if no key was pressed.
     mode.special_codes[SpecialCodeIndex::VMIN] = 0;
     mode.special_codes[SpecialCodeIndex::VTIME] = 0;
 }
@@ -107,6 +109,7 @@ fn live_runs(session: &Session) -> Result<Vec<RunSummary>, Error> {
 
 fn lines(session: &Session) -> Result<Vec<String>, Error> {
     let mut runs = live_runs(session)?;
+    // The newest runs may include all live ones, so ask for that many more.
     let (newest, _) = dagmar_api::list_runs(
         &*session.service,
         Default::default(),

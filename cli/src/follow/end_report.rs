@@ -113,6 +113,7 @@ fn print_advice(
     let mut imports = SlowImports::default();
     let mut restored = RestoredSteps::default();
     let mut cache = CacheReport::of(summary);
+    // Reading the run log of a large run is slow, so skip it if it can have nothing to report.
     if summary.counts.failed > 0
         || !completion.ran_in_place
         || completion.may_use_cache

@@ -1,4 +1,7 @@
 //! The cache hits and misses of a run, reported when it ends.
+//!
+//! It also explains why a result could not be stored, since that step will miss again next time.
+//! Call `push` with each entry of the run log, then `lines`.
 
 use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::shell_quote;
@@ -54,6 +57,7 @@ impl CacheReport {
     pub fn push(&mut self, entry: &RunLogEntry) {
         match entry {
             RunLogEntry::Node(node) => self.add(node, &node.path, 1),
+            // One entry stands for a range of items with the same outcome.
             RunLogEntry::Repeated(items) => {
                 for node in &items.nodes {
                     let path = format!("{}.{}.{}", items.composite, items.first_index, node.path);
@@ -135,6 +139,7 @@ impl CacheReport {
             } = step;
             lines.push(format!("{name} was not cached: {}", escaped(reason)));
             let trace = trace.and_then(&load);
+            // Suggest ignoring the network only if the trace shows no other obstacle.
             if trace.is_some_and(|trace| trace.doubts.is_empty() && !trace.connections.is_empty()) {
                 let fix = "cache: {network: ignore}    ignores remote changes; see also `ttl`";
                 lines.push(format!("  fix    {fix}"));

@@ -1,4 +1,7 @@
 //! Differences between two runs, one per line.
+//!
+//! The report names the first step whose results differ, and groups the differing inputs by their
+//! relevance: causes of that difference, possible causes, and unrelated ones.
 
 use dagmar_proto::v1::{Cause, CauseKind, DiffRunsResponse, Difference, Relevance};
 use serde_json::{Value as Json, json};

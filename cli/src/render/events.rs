@@ -1,4 +1,7 @@
 //! Changes of a run as log lines: one line for each event, with machine-readable fields.
+//!
+//! They replace the progress display with `--verbose`, or if stderr is not a terminal, as in CI. A
+//! line has the form `TIME RUN STEP:ATTEMPT STATUS key=value…`.
 
 use dagmar_common::ids::RunId;
 use dagmar_common::record::watch::{AttemptEnd, RunChange, StepChange};
@@ -48,6 +51,7 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
         if ended.is_cached {
             line += " cached=true";
         }
+        // The attempt is over but the step is not, so another attempt follows.
         if !step.status.has_ended() {
             line += &format!(" next={}", step.attempt.max(ended.number + 1));
         }

@@ -35,6 +35,7 @@ enum Entry {
 impl FailedItems {
     /// Records a change if it is a final failure: an attempt that will be retried is not.
     pub fn push(&mut self, change: &StepChange) {
+        // A path without a dot is a top-level step.
         let Some((step, _)) = change.path.split_once('.') else {
             return;
         };

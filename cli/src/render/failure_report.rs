@@ -1,4 +1,7 @@
 //! The report of a failed run in about 15 lines: failed steps, last lines, next command.
+//!
+//! `dagmar show` prints it, and so does the end of a run. A map can have thousands of failed items,
+//! so only a few failures are kept, and different steps are preferred to more items of one step.
 
 use std::collections::HashSet;
 
@@ -184,6 +187,7 @@ fn shares(outputs: &[Vec<WrappedLine>]) -> Vec<usize> {
         .map(|lines| lines.iter().map(Vec::len).sum())
         .collect();
     let mut shares = vec![0; outputs.len()];
+    // Each step has used one line for its headline. Deal out the rest one at a time.
     for _ in outputs.len()..STEP_LINES {
         let unsatisfied = (0..outputs.len()).filter(|at| shares[*at] < needs[*at]);
         let Some(next) = unsatisfied.min_by_key(|at| shares[*at]) else {
@@ -206,6 +210,7 @@ fn tail(lines: &[WrappedLine], mut rows: usize) -> Vec<String> {
 
 /// The name that a step has in all items: `map.work` for `map.3.work`.
 fn step_of(path: &str) -> String {
+    // A dot path alternates between step names and item indices or branch names.
     path.split('.').step_by(2).collect::<Vec<_>>().join(".")
 }
 

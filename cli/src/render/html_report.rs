@@ -1,4 +1,6 @@
 //! A self-contained HTML report of a run: diagrams, parameters and output.
+//!
+//! `dagmar graph -o html` calls `begin`, then a function for each part, then `end`.
 
 use std::io::{self, Write};
 
@@ -129,6 +131,7 @@ pub fn without_colors(bytes: &[u8]) -> Vec<u8> {
 /// The bytes after a leading ANSI escape sequence; None if there is no such sequence.
 fn strip_escape_sequence(bytes: &[u8]) -> Option<&[u8]> {
     let sequence = bytes.strip_prefix(b"\x1b[")?;
+    // Skip the parameters, such as `1;31` in `ESC[1;31m`. A letter ends the sequence.
     let last = sequence
         .iter()
         .position(|byte| !(b' '..=b'?').contains(byte))?;
@@ -142,6 +145,7 @@ pub struct HtmlText<W>(pub W);
 
 impl<W: Write> Write for HtmlText<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // Each byte to escape becomes a chunk of its own, and the text between is written in bulk.
         for part in bytes.chunk_by(|byte, next| !needs_escape(*byte) && !needs_escape(*next)) {
             match part {
                 b"<" => self.0.write_all(b"&lt;")?,

@@ -1,4 +1,7 @@
 //! The lineage of a file: one paragraph for each step.
+//!
+//! By default, `dagmar catalog lineage` goes backwards from the file to the steps and inputs that
+//! produced it. Forward lineage goes to the results that used it.
 
 use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::{self, ArtifactKind, LineageItemKind};
@@ -20,6 +23,7 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
     }];
     for step in &lineage.steps {
         lines.extend([String::new(), heading(step)]);
+        // An entry without a step stands for the inputs that the run was submitted with.
         let verb = if step.step.is_empty() {
             "given"
         } else {
@@ -34,6 +38,7 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
             .inputs
             .iter()
             .map(|item| format!("  read   {}", describe(item)));
+        // List in the direction of the search, so that each paragraph leads to the next.
         if is_forward {
             lines.extend(inputs.chain(outputs));
         } else {

@@ -1,4 +1,7 @@
 //! Lines that are redrawn in place, below the output that is final.
+//!
+//! These "live" lines are the progress bars of steps, such as those of tqdm. Final text scrolls as
+//! usual, while the live lines are erased before each write and drawn again afterwards.
 
 use std::io::{self, Write};
 

@@ -1,4 +1,7 @@
 //! Names of steps inside maps, with the text of their items: `square[1].work (b.csv)`.
+//!
+//! In a run log, a frame entry starts one item of a map and has its label (`b.csv`). The steps that
+//! follow have only a dot path (`square.1.work`), so [`Items`] keeps a stack of the open frames.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,6 +24,7 @@ impl Items {
     /// Must be called with every entry of the run log, in order.
     pub fn push(&mut self, entry: &RunLogEntry) {
         if let RunLogEntry::Frame(FrameRecord { path, label, .. }) = entry {
+            // No entry marks the end of a frame. Drop those that do not enclose the new one.
             self.frames.retain(|(outer, _)| is_below(path, outer));
             self.frames.push((path.clone(), label.clone()));
         }

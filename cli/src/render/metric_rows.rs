@@ -1,4 +1,8 @@
 //! The rows of `dagmar metrics`, as a table, as JSON and as the panels of a chart.
+//!
+//! A row is one attempt of a step, with its inputs beside its metrics, so that the items of a
+//! parameter sweep can be compared. A metric that was logged repeatedly is a series; a table shows
+//! its last value and a sparkline such as `█▅▃▂▁`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -135,6 +139,7 @@ pub fn merge_steps(rows: Vec<MetricRow>) -> Vec<MetricRow> {
             .iter_mut()
             .rev()
             .take_while(|other| other.run == row.run);
+        // The search runs backwards, so `last` is the earliest row that fits.
         match same_run.filter(|other| other.can_absorb(&row)).last() {
             Some(other) => {
                 other.step += &format!(", {}", row.step);
@@ -231,6 +236,8 @@ fn finite(point: &v1::MetricPoint) -> Option<f64> {
 fn sparkline(metric: &v1::Metric) -> Option<String> {
     let length = metric.points.len().min(SPARKLINE_WIDTH);
     let total = u128::from(metric.points.last()?.index) + 1;
+    // Average the points in one bucket per character. Use their original indices, because the
+    // series may have been downsampled unevenly.
     let mut parts = vec![(0.0, 0_u32); length];
     for point in &metric.points {
         let at = (u128::from(point.index) * length as u128 / total) as usize;

@@ -1,4 +1,7 @@
 //! The metrics in `dagmar show`, with one line for each step or item that has any.
+//!
+//! The run log has the last values of a finished attempt. Those of a running, cancelled or lost
+//! attempt are only in its log, which the caller fetches if [`Metrics::needs_logs`] says so.
 
 use std::sync::Arc;
 
@@ -133,6 +136,7 @@ fn describe(name: &str, json: &str, count: u64) -> String {
 /// A value for a terminal: text without quotes, and a long fraction rounded.
 pub fn format_value(json: &str) -> String {
     let is_long_fraction = json.contains('.') && json.len() > DIGITS + 2;
+    // Scientific notation rounds to significant digits, and parsing it again drops trailing zeros.
     let rounded = match json.parse::<f64>() {
         Ok(number) if is_long_fraction => format!("{number:.*e}", DIGITS - 1).parse::<f64>().ok(),
         _ => None,

@@ -1,4 +1,7 @@
 //! The variables that a run or a step was passed, and those that were withheld from it.
+//!
+//! With `pass_env`, a step gets only the listed variables of the submitter's shell. Showing the
+//! names of the others helps a user find the one that is missing from the list.
 
 use std::collections::BTreeSet;
 
@@ -27,6 +30,7 @@ pub fn lines(
 
     let mut withheld = BTreeSet::from_iter(&context.shell_variables);
     withheld.retain(|name| !passed.contains(name));
+    // A variable that a step gets as a secret is not withheld.
     for task in selected.map_or(&graph.tasks[..], std::slice::from_ref) {
         for secret in task.secrets.exposed() {
             withheld.remove(secret);

@@ -35,6 +35,7 @@ pub fn lines(
     add_section(&mut lines, "Parameters:", &rows);
     add_section(&mut lines, "Options:", options);
 
+    // The example sets all required parameters. If there are none, it sets one to show the syntax.
     let mut shown: Vec<_> = parameters
         .iter()
         .filter(|parameter| parameter.default.is_none() && !parameter.is_bound)

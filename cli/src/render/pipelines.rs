@@ -1,4 +1,7 @@
 //! Deployed pipelines with their versions and partitions.
+//!
+//! Each `dagmar deploy` that changes something adds a version. A partition is the period, such as
+//! one day, that a run processes. The text forms come first in this file, then the JSON forms.
 
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::display::{describe_references, format_span_short};
@@ -143,6 +146,7 @@ fn version_table(
     let mut hidden = 0;
     for (index, version) in versions.iter().enumerate() {
         let is_current = version.number == version_number(pipeline);
+        // After a rollback, the current version can be an old one. Always show it.
         if index >= HISTORY_MAX && !is_current {
             hidden += 1;
             continue;

@@ -1,4 +1,7 @@
 //! Plans: which steps run, which keep their results, and why.
+//!
+//! The service makes a plan for a retry, for `--use-cached` and for `--dry-run`. The items of a map
+//! share one line, with the counts of those that are kept and those that run.
 
 use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::{PlannedStep, RunPlan, StepAction};

@@ -122,7 +122,7 @@ impl ProgressView {
 
     fn observe(&mut self, rows: &[StepProgress], summary: &RunSummary, now: WallTime) {
         let mut earlier = std::mem::take(&mut self.maps);
-        // The rate is measured again after a pause.
+        // Drop the measurements during a pause, so that its idle time does not lower the rate.
         let is_active = summary.status == RunStatus::Running && summary.state() != RunState::Paused;
         for step in rows {
             self.name_width = self.name_width.max(width(&step_name(&step.name)));
@@ -165,6 +165,7 @@ fn select_rows(progress: RunProgress, limit: usize) -> (Vec<StepProgress>, u64) 
         mut nested_maps,
         ..
     } = progress;
+    // Leave at least half of the rows to top-level steps.
     nested_maps.truncate(limit / 2);
     let (steps, omitted) = select_steps(steps.into_iter(), limit - nested_maps.len());
     let mut rows = Vec::new();
@@ -196,7 +197,7 @@ pub(super) fn short_name(path: &str, max: usize) -> String {
     )
 }
 
-/// The frames that have succeeded or failed. Cancelled ones are not progress.
+/// The items or branches (frames) that have succeeded or failed. Cancelled ones are not progress.
 fn finished(step: &StepProgress) -> u32 {
     step.succeeded_frame_count
         .saturating_add(step.failed_frame_count)

@@ -1,4 +1,7 @@
 //! The reports of `reproduce` as text, JSON and Markdown.
+//!
+//! A report compares the outputs of an original run with those of its reproduction. A caveat is a
+//! limit of that comparison; some caveats make the verdict "not verified" although nothing differs.
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
@@ -288,6 +291,7 @@ fn verdict_label(verdict: ReproductionVerdict) -> &'static str {
 /// A code span that can stand in a table, whatever a step has returned.
 fn code(text: &str) -> String {
     let text = escaped(text).replace('\n', " ").replace('|', "\\|");
+    // The delimiter must be longer than any run of backticks in the text.
     match text.split(|character| character != '`').map(str::len).max() {
         Some(longest @ 1..) => format!("{0} {text} {0}", "`".repeat(longest + 1)),
         _ => format!("`{text}`"),

@@ -1,4 +1,8 @@
 //! Tables of runs, and of the steps of one run. States are never truncated.
+//!
+//! `dagmar ls` and `top` use [`table`]; `dagmar show` uses [`header`] and [`StepTable`]. The items
+//! of a large map are folded into rows such as `each[*].fit (990 more)`. A frame is one item,
+//! branch or iteration of a composite step.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -83,10 +87,10 @@ pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String>
             (None, _) => display::format_span_short(now.since(summary.submitted_at)),
         };
 
-        // Counts of an interrupted run are only in its log, and a list must be quick.
+        // The counts of an interrupted run would need a replay of its log, too slow for a list.
         let steps = match counts.total() {
             _ if summary.state() == RunState::Interrupted => "-".to_owned(),
-            // The owner did not answer.
+            // The process that executes the run did not answer.
             0 => "-".to_owned(),
             all => format!("{}/{all}", counts.ended()),
         };
@@ -192,6 +196,7 @@ impl StepTable {
                 self.add(node, &path, item_wildcard_name(&node.path), 1);
             }
             RunLogEntry::Frame(_) => {}
+            // One entry stands for a range of items with the same outcome: `each[0..99].fit`.
             RunLogEntry::Repeated(repeated) => {
                 let last = repeated.first_index + repeated.count.saturating_sub(1);
                 let composite = escaped(&format_step_path(&repeated.composite));
@@ -234,6 +239,7 @@ impl StepTable {
             );
         };
 
+        // Group by state too, so that successful items cannot use up the rows of failed ones.
         let group = self.groups.entry((step.clone(), mark.label)).or_default();
         let rows_max = if self.is_selection {
             STEPS_MAX
@@ -252,6 +258,7 @@ impl StepTable {
             );
         }
 
+        // The group is full. Count this item in its summary row, which the first such item creates.
         let key = *group.summary_key.get_or_insert(RowKey { rank, position });
         if let Some(rest) = self.rows.get_mut(&key) {
             rest.count += count;

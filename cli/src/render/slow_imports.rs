@@ -1,4 +1,7 @@
 //! Steps of maps that spent most of their time on imports, reported when a run ends.
+//!
+//! Each item imports its packages again, unless they are listed under `warm`: those are imported
+//! once, in an interpreter from which the items are forked.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,9 @@
 //! Output of steps: raw for the selected step, otherwise line by line with the step's name. Lines
 //! that are redrawn are printed in their final state.
+//!
+//! Output arrives in fragments, which can end within a line or a UTF-8 character, and those of
+//! concurrent steps are interleaved. So an unfinished line is buffered for each step and stream,
+//! and printed as `fit | epoch 3` once it is complete.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -85,6 +89,7 @@ impl<W: Write> OutputPrinter<W> {
             self.announce(fragment, "note", &replay_notice(&from), warn)?;
         }
 
+        // End the current line at a gap, so that the text after the gap is not joined to it.
         if fragment.omitted_bytes > 0 {
             self.end_line(&name, fragment.stream)?;
             let omitted = display::format_bytes(fragment.omitted_bytes);
@@ -161,6 +166,7 @@ impl<W: Write> OutputPrinter<W> {
         add: impl FnOnce(&mut PartialLine),
     ) -> io::Result<()> {
         let key = (name.to_owned(), stream);
+        // Take the entry out of the map while printing, which borrows all of `self`.
         let mut partial = self.partial.remove(&key).unwrap_or_default();
         if partial.line.is_empty() {
             partial.at = at.or(partial.at);

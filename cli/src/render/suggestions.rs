@@ -1,4 +1,7 @@
-//! The commands that messages suggest.
+//! Adapts the commands that messages suggest to the user's `--namespace`.
+//!
+//! Messages are written without knowing that flag, so their text is rewritten before printing:
+//! `dagmar logs etl-4` becomes `dagmar --namespace ml logs etl-4`.
 
 use dagmar_common::namespace::Namespace;
 

@@ -1,4 +1,7 @@
 //! The layout of tables that fit the screen.
+//!
+//! Each column is as wide as its widest cell, and empty columns are hidden. On a narrow screen, the
+//! last column is truncated, and optional columns are dropped if that is not enough.
 
 use super::Screen;
 use super::screen::StatusMark;
@@ -44,6 +47,7 @@ impl Cell {
         let Some(mark) = self.mark else {
             return width(&self.text);
         };
+        // Colour codes take no columns, but would be counted.
         let colorless = Screen {
             has_color: false,
             ..*screen

@@ -28,6 +28,7 @@ impl Tail {
 
         self.bytes += chunk.bytes.len();
         self.chunks.push_back(chunk);
+        // Keep the newest chunk even if it exceeds the limit alone, or the tail would be empty.
         while self.bytes > BYTES_MAX && self.chunks.len() > 1 {
             let Some(first) = self.chunks.pop_front() else {
                 break;

@@ -1,4 +1,7 @@
 //! Escaping of untrusted text for terminals, and truncation and padding to a width.
+//!
+//! Widths are terminal columns, not bytes or characters: `日` takes two, and a combining accent
+//! none.
 
 use dagmar_common::step_path::format_step_path;
 
@@ -72,6 +75,7 @@ pub fn truncate(text: &str, max: usize) -> String {
         return text.to_owned();
     }
     let mut out = String::new();
+    // One column is reserved for the ellipsis.
     let mut used = 1;
     for character in text.chars() {
         used += character.width().unwrap_or(0);
@@ -93,6 +97,8 @@ pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
     while lines.len() < 2 && width(rest) > available {
         let fits = fitting_bytes(rest.chars(), available);
         let indent = rest.len() - rest.trim_start().len();
+        // Break at the last space that fits, but not in the indentation, which would give an empty
+        // line.
         let blank = rest[..fits].rfind(' ').filter(|at| *at > indent);
         let at = match blank {
             Some(at) if !rest[fits..].starts_with(' ') => at,

@@ -1,5 +1,8 @@
 //! The trace of a step, as lines or as JSON. Hashes of variables, secrets and credential files are
 //! never shown.
+//!
+//! A trace records the files and network addresses that an attempt used. Its key holds the other
+//! inputs, such as variables. A doubt is a reason not to trust the trace for caching.
 
 use dagmar_common::record::display::format_count;
 use dagmar_storage::trace::{FileState, KeyPart, Observation, Trace, TracedPath};

@@ -1,4 +1,7 @@
 //! Files that steps wrote in their workspaces without storing them, reported when a run ends.
+//!
+//! On a cluster or with `--isolated`, a step runs in a temporary copy of the project. Files that it
+//! does not `put` are discarded, which surprises users whose pipeline worked in place.
 
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunLogEntry};

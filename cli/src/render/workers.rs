@@ -116,6 +116,7 @@ pub fn status_label(worker: &v1::WorkerSummary) -> &'static str {
 /// The worker's id as 32 digits.
 pub fn id_text(worker: &v1::WorkerSummary) -> String {
     let mut text = String::with_capacity(32);
+    // Pad a short ID with zeros, since callers slice the text.
     for byte in worker.worker_id.iter().chain(&[0; 16]).take(16) {
         let _ = write!(text, "{byte:02x}");
     }

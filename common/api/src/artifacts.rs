@@ -1,4 +1,8 @@
 //! Artifacts as the API describes them, and as entries of trees.
+//!
+//! A *tree* is the stored form of a directory, in which small files share a blob, called a *pack*.
+//! Servers convert its entries to `v1::Artifact`, and clients convert them back to download them. A
+//! Unix path need not be UTF-8, so it travels as text for display, plus raw bytes if they differ.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -15,7 +19,7 @@ use dagmar_storage::tree::{Entry, EntryKind, Layer, LayerContent};
 pub type ArtifactPages = Box<dyn Iterator<Item = Result<v1::ListArtifactsResponse, Error>> + Send>;
 pub type ArtifactChunks = Box<dyn Iterator<Item = Result<v1::ReadArtifactResponse, Error>> + Send>;
 
-/// `step` is a dot path.
+/// `step` is a dot path, such as `each.3.fit`, which the API spells `each[3].fit`.
 pub fn selector(run: &RunId, step: Option<&str>, path: &Path) -> v1::ArtifactSelector {
     let (path, raw_path) = path_to_wire(path);
     let step = format_step_path(step.unwrap_or_default());

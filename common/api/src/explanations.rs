@@ -1,4 +1,7 @@
 //! Explanations as the API describes them.
+//!
+//! An explanation is one answer of `dagmar why`: the reason for a step's state, with the prompt if
+//! the step waits for approval. Servers call `to_wire`, and clients `from_wire`.
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::Approvers;

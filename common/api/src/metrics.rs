@@ -10,6 +10,8 @@ pub type MetricPages = Box<dyn Iterator<Item = Result<v1::GetMetricsResponse, Er
 /// Reads all pages, and joins the parts of each attempt.
 pub fn collect_metrics(pages: MetricPages) -> Result<v1::GetMetricsResponse, Error> {
     let mut whole = v1::GetMetricsResponse::default();
+    // An attempt with many points arrives in consecutive parts, all but the last with `has_more`.
+    // Collect the points by metric, and attach them to the last part.
     let mut earlier = BTreeMap::<String, Vec<v1::MetricPoint>>::new();
     for page in pages {
         let page = page?;

@@ -1,4 +1,7 @@
 //! Selection of one step, or one attempt, from a run log.
+//!
+//! Steps are named by dot paths. Selecting `each.3` keeps that item of the map, the steps in it
+//! such as `each.3.fit`, and the enclosing `each`, but not `each.4`.
 
 use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
 use dagmar_common::graph::is_inside;
@@ -13,7 +16,7 @@ pub struct StepFilter {
     attempt: Option<u32>,
     found_step: bool,
     found_attempt: bool,
-    /// The first step that has the selected name, wherever it is.
+    /// The first step with the same last name component, for a "did you mean" hint.
     namesake: Option<String>,
 }
 
@@ -38,6 +41,8 @@ impl StepFilter {
         let Some(selected) = self.path.as_deref() else {
             return emit(entry);
         };
+        // Similar items of a map are stored as one `Repeated` entry. Expand it to match their
+        // paths.
         unfold(entry, &mut |mut entry| {
             let path = match &mut entry {
                 RunLogEntry::Node(node) => {

@@ -1,4 +1,9 @@
 //! The client of a coordinator, or of the socket of the process that owns a local run.
+//!
+//! [`Client`] is synchronous: it owns a small Tokio runtime, and blocks on each gRPC call. This
+//! file has the connection, the time limits and the errors; the submodules have the methods. The
+//! *owner* of a local run is the process that executes it, and serves other terminals over a Unix
+//! socket.
 
 mod access;
 mod audit;
@@ -109,6 +114,7 @@ impl Client {
             let updated = runtime
                 .block_on(renewal)
                 .and_then(|()| MemberCertificate::save_addresses(path, addresses));
+            // The old certificate still works, and the next connection tries again.
             if let Err(error) = updated {
                 tracing::warn!("cannot update the certificate file: {error}");
             }
@@ -209,6 +215,8 @@ impl Client {
         }
     }
 
+    /// Makes one call, with the time limit of a query. Calls to services other than `RunService`
+    /// ignore the argument of `send`, and bring their own client.
     fn call<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
         &self,
         send: impl FnOnce(RunServiceClient<Connection>) -> A,
@@ -358,6 +366,7 @@ pub fn runtime() -> Result<Runtime, Error> {
 /// without `/proc`.
 pub fn is_process_stopped(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    // The format is `PID (NAME) STATE ...`. The name may contain `) `, so search from the end.
     let state = stat
         .rsplit_once(") ")
         .and_then(|(_, rest)| rest.chars().next());

@@ -102,6 +102,7 @@ fn given_credentials(addresses: &AddressList, token: &GivenToken) -> Result<Cred
     if address.scheme == Scheme::Https {
         return token.api_token().map(Credentials::ApiToken);
     }
+    // A bare address does not say which CA to trust, so take that from a context for this cluster.
     let needs_tls = token.is_api_token() || !address.is_loopback();
     if needs_tls && let Some(saved) = saved_credentials(addresses) {
         return with_token(saved, token);
@@ -181,6 +182,7 @@ pub fn save_token(
         text += &format!("\n{AUTHORITY_PREFIX}{hash}");
     }
     write_private_file(&file(&directory, name, TOKEN_EXTENSION), &text)?;
+    // `read` prefers a certificate, so an old one would hide the new token.
     remove_file(&file(&directory, name, CERTIFICATE_EXTENSION)).map(drop)
 }
 

@@ -1,4 +1,8 @@
 //! Single sign-on: gets an API token from a cluster for a person or a CI job, and saves it.
+//!
+//! This is `dagmar login`. A person confirms a code in a browser while this process polls (the
+//! OAuth device flow); a CI job presents its ID token. The result is saved as a *context*: a named
+//! cluster with its credentials.
 
 mod job_token;
 
@@ -40,6 +44,7 @@ impl LoginTarget {
         ca_file: Option<&Path>,
     ) -> Result<LoginTarget, Error> {
         let saved = contexts::list()?;
+        // Find the cluster: in the named, the only or the default context, or else by its address.
         let source = match (cluster.or(context), &saved[..]) {
             (None, [only]) => Some(only),
             (name, _) => saved
@@ -51,6 +56,7 @@ impl LoginTarget {
             Some(addresses) => addresses,
             None => AddressList::parse_target(cluster.ok_or_else(no_cluster_error)?)?,
         };
+        // Choose the context to save to. Never overwrite a certificate, or another cluster's token.
         let is_renewable = |candidate: &&SavedContext| {
             candidate.has_any_of(&addresses)
                 && !matches!(candidate.credentials, Credentials::Certificate(_))
@@ -71,6 +77,7 @@ impl LoginTarget {
                 .with_help(format!("dagmar context rm {context}")));
         }
 
+        // Decide how to verify the server.
         let authority = match (
             addresses.first().scheme,
             ca_file,

@@ -1,4 +1,7 @@
 //! Addresses of Unix sockets, whose paths may be longer than an address can hold.
+//!
+//! A path of more than 107 bytes is replaced by `/proc/self/fd/N/NAME`, where `N` is an open
+//! descriptor of the socket's directory.
 
 use std::fs::File;
 use std::io;

@@ -1,4 +1,8 @@
 //! Dynamic sections, which steps generate at run time.
+//!
+//! A step with `type: section` and `from: plan` runs the steps that an earlier step returned as
+//! `plan`. That value is compiled like a pipeline file, except that it cannot read other files,
+//! declare parameters or set a time limit.
 
 use std::sync::Arc;
 
@@ -52,7 +56,8 @@ pub fn compile_section(value: &Value, defaults: SectionDefaults) -> Result<Graph
         project_defaults,
     } = defaults;
 
-    // JSON escapes some characters as surrogate pairs, which YAML does not accept.
+    // Serialize the JSON again: its raw text may escape characters as surrogate pairs, which YAML
+    // does not accept.
     let text = value
         .as_text()
         .unwrap_or_else(|| value.to_json().to_string());

@@ -25,7 +25,7 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
         )
     };
 
-    // A device or a pipe has no known length, and may be endless.
+    // A device or a pipe has no known length, so read one byte past the limit to detect an excess.
     let max = PIPELINE_FILE_BYTES_MAX as u64 + 1;
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(fail)?;

@@ -46,6 +46,7 @@ pub fn seal(graph: &[u8]) -> Vec<u8> {
 
 /// Reads the graph in a file. None if the file holds something else, such as YAML.
 pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
+    // The caller reads the file as text next, and reports I/O errors then.
     let mut file = File::open(path).ok()?;
     let mut bytes = vec![0; envelope::MAGIC.len()];
     file.read_exact(&mut bytes).ok()?;

@@ -106,7 +106,8 @@ fn compile_file_with(
     let mut report = Report::new(&source);
     report.cache_defaults = cache_defaults;
     report.capacity = capacity;
-    // A plugin or the image of an export decides which Python a step has.
+    // Under a plugin or in an export, the project's packages are not installed: the plugin or the
+    // image provides Python.
     if configuration.executor_plugin().is_none() && configuration.export_target().is_none() {
         report.packages_file = project.defaults.packages_file.clone();
     }

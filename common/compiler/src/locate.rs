@@ -1,4 +1,7 @@
 //! Locates steps and parameters in a pipeline file by name.
+//!
+//! A graph has no source positions. To point at a line after compilation, the file is parsed again
+//! and searched for a path such as `each.*.fit`.
 
 use crate::diagnostic::{Report, SourceLocation};
 use crate::source::{Source, SourceSpan};
@@ -49,6 +52,7 @@ impl PipelineElement {
 
 /// Follows a dot path from a section, as far as the file has it.
 fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<SourceSpan> {
+    // A path alternates between steps and frames. A frame is a branch name, or `*` for map items.
     let mut parts = path.splitn(3, '.');
     let (span, step) = entry_in(section, "steps", parts.next()?)?;
     let Some((frame, rest)) = parts.next().zip(parts.next()) else {

@@ -1,4 +1,7 @@
 //! Nested pipeline files, which steps of `type: dag` run.
+//!
+//! Each file is compiled to a graph of its own, with its own diagnostics. The `compile` module then
+//! merges that graph into the parent's.
 
 use std::path::{Path, PathBuf};
 
@@ -99,6 +102,8 @@ pub(crate) fn compile(
     nested.cache_defaults = cache_defaults.clone();
     nested.configuration = report.configuration.clone();
     nested.packages_file = report.packages_file.clone();
+    // All files share one budget. Otherwise files that each include the next one twice would expand
+    // exponentially.
     nested.step_budget = report.step_budget;
     let compiled = crate::compile_into(&source, &mut nested);
     report.step_budget = nested.step_budget;

@@ -1,4 +1,8 @@
 //! Compiles a pipeline together with its parameters and its configuration files.
+//!
+//! This is the entry point for clients. They describe the user's input in a [`PipelineSource`], and
+//! get a [`CompiledPipeline`] with the encoded graph, the parameter values and the context that the
+//! run records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -149,6 +153,7 @@ impl PipelineSource {
         let (Some(mut graph), Some(mut parameters)) = (compiled.graph, values) else {
             return Err(diagnostics);
         };
+        // The input is valid. Bind what is specific to this run: variables, paths and logical time.
         if let Err(error) = self.bind_variables(&mut graph) {
             let found = Diagnostics::file_error(DiagnosticCode::Variable, error.to_string(), None);
             return Err(found.merge(diagnostics));
@@ -296,6 +301,7 @@ impl PipelineSource {
             pipeline_name: graph.name.clone(),
             pipeline_file: self.recorded_file(),
             pipeline_digest: match &self.python {
+                // `digest` covers the generated document, not the program that the user wrote.
                 Some(_) => std::fs::read(&self.file)
                     .ok()
                     .map(|program| Digest::of(&program)),
@@ -350,6 +356,7 @@ impl PipelineSource {
                 )));
             }
 
+            // The names after the key are the bounds of the partition, such as `day_start`.
             if let Some(name) = names[1..].iter().find(|name| is_argument(name)) {
                 let message = format!("{name} cannot be set, because it follows from {key}");
                 return Err(

@@ -1,4 +1,7 @@
 //! Where in its project a pipeline is compiled.
+//!
+//! A user can run `dagmar` in any subdirectory, but a run records its files relative to the
+//! project's root. This module converts between the two.
 
 use std::path::{Path, PathBuf};
 

@@ -55,6 +55,7 @@ impl<'a> Source<'a> {
         let start = self.line_range(line).start;
         let offset = offset as usize;
         let (last_offset, column) = self.last_lookup.get();
+        // Continue from the last lookup if it was earlier on this line, instead of counting again.
         let (from, column) = if (start..=offset).contains(&last_offset) {
             (last_offset, column)
         } else {

@@ -2,6 +2,8 @@
 //!
 //! Each key becomes the flag of the same name, so the file needs no schema of its own, and every
 //! value passes the parser of its flag.
+//!
+//! For example, `keep_runs = "30d"` becomes `--keep-runs=30d`, and a list repeats its flag.
 
 use std::error::Error as _;
 use std::ffi::OsString;
@@ -132,6 +134,7 @@ impl Daemon {
                     format_args!("`{key}` must be {}", expected_type(argument)),
                 )
             })?;
+            // Skip a key that the command line or the environment has set already.
             let source = self.matches.value_source(argument.get_id().as_str());
             if source.is_none_or(|source| source == ValueSource::DefaultValue) {
                 settings.push(Setting { key, flag, args });
@@ -183,6 +186,7 @@ fn attribute_to_file(error: Error, path: &Path, settings: &[Setting]) -> Error {
         .get(ContextKind::InvalidArg)
         .map(ToString::to_string)
         .unwrap_or_default();
+    // clap names the argument as in its usage text, such as `--listen <ADDRESS>`.
     let flag = usage.split([' ', '=', '[']).next().unwrap_or_default();
     let culprit = settings
         .iter()

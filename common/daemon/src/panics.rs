@@ -1,4 +1,7 @@
 //! The panic policy: a panic ends the process at once, unless it happens inside [`isolate`].
+//!
+//! A daemon that has lost a thread would hang, so it is better restarted. But a panic that one run
+//! or request causes would recur after every restart, so such work is isolated and fails alone.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -40,6 +43,7 @@ impl std::error::Error for Panicked {}
 /// After an error, the caller must discard whatever `work` may have left half changed. Threads that
 /// `work` starts are not isolated.
 pub fn isolate<T>(work: impl FnOnce() -> T) -> Result<T, Panicked> {
+    // Calls can nest, so restore the previous value afterwards.
     let outer = IS_ISOLATED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
     IS_ISOLATED.set(outer);

@@ -1,4 +1,7 @@
 //! Helper programs that a daemon runs, with a deadline and a limit on their output.
+//!
+//! One thread serves stdin, stdout and stderr with `poll`. Serving them one after another would
+//! deadlock with a program that fills one pipe while we wait on another.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -123,6 +126,7 @@ fn communicate(child: &mut Child, mut input: &[u8], deadline: Instant) -> io::Re
                     stderr,
                 });
             }
+            // With the pipes closed, nothing wakes `poll` when the program exits.
             remaining = remaining.min(EXIT_POLL_INTERVAL);
         }
 

@@ -1,4 +1,6 @@
 //! A semaphore that is fair between namespaces: waiting namespaces get their turns round-robin.
+//!
+//! With a capacity of 1, if `a` queues three jobs and then `b` one, the order is `a b a a`.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{SyncSender, sync_channel};

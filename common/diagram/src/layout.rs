@@ -1,4 +1,9 @@
 //! Graph layout: each section in layers from left to right, with nested sections in boxes.
+//!
+//! A section is the whole pipeline or the body of a *composite* step, such as a map or a loop.
+//! Layout works from the inside out: a composite's sections are laid out first, and its finished
+//! box is one vertex in the enclosing section. SVG files and the web UI share this code, with
+//! different sizes.
 
 use std::collections::HashSet;
 
@@ -220,6 +225,7 @@ impl Layout<'_> {
         let mut links = Vec::new();
         for (from, node) in nodes.iter().enumerate() {
             for (kind, target) in section.edges(*node).iter() {
+                // The target is missing if it is a terminal node, which is not drawn.
                 let Ok(to) = nodes.binary_search(&target) else {
                     continue;
                 };
@@ -382,6 +388,7 @@ impl Layout<'_> {
             layout.insert(part, padding, top);
             layout.height = top + height + padding;
         }
+        // The first shape is the box itself, whose height is known only now.
         layout.shapes[0].height = layout.height;
         layout
     }

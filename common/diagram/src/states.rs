@@ -1,4 +1,8 @@
 //! Step states for a diagram, aggregated over the items of each map.
+//!
+//! A diagram draws the body of a map once, but a run has a *frame*, an instance of the body, for
+//! each item. So the records of `each.0.fit` and `each.1.fit` both count towards the shape
+//! `each.*.fit`. A named branch has its own shape, and keeps its name in the path.
 
 use std::collections::{HashMap, HashSet};
 
@@ -90,6 +94,8 @@ impl StepStates {
         for entry in entries {
             states.add_entry(&entry?, Some(run));
         }
+        // Add each shape's own numbers to all shapes around it. They are copied first, so that a
+        // nested step is not counted again through its parent.
         let own = states
             .shapes
             .iter()
@@ -210,6 +216,7 @@ impl StepStates {
             }
             let key_start = shape_path.len();
             shape_path.push_str(name);
+            // Every second component is the key of a frame: a branch name or an index.
             if index % 2 == 1 && !self.drawn_frames.contains(&shape_path) {
                 shape_path.truncate(key_start);
                 shape_path.push('*');

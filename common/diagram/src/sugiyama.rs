@@ -1,4 +1,8 @@
 //! Layered (Sugiyama) layout: vertex positions and edge routes.
+//!
+//! Each vertex goes into a layer (a column) so that all edges point to the right. The
+//! `rust_sugiyama` crate orders and places the vertices of each layer. This module reserves lanes
+//! for long edges, compacts sparse results, and stacks unconnected components.
 
 use std::collections::HashMap;
 
@@ -65,6 +69,7 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
     }
 
     let centers = centers(&all_vertices, &edges, gaps);
+    // A column is as wide as its widest vertex.
     let mut columns = vec![0.0_f64; layers.iter().max().map_or(0, |last| last + 1)];
     for (vertex, layer) in vertices.iter().zip(&layers) {
         columns[*layer] = columns[*layer].max(vertex.width);
@@ -81,6 +86,7 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
         height = height.max(top + vertex.height);
     }
 
+    // An edge crosses each column horizontally in its lane, so it bends only between columns.
     let mut lines = Vec::with_capacity(links.len());
     for (link, route) in links.iter().zip(&routes) {
         let (from_x, from_y) = centers[link.from];
@@ -113,6 +119,7 @@ pub fn assign_layers<K>(count: usize, links: &[Edge<K>]) -> Vec<usize> {
         targets[link.from].push(link.to);
     }
 
+    // Kahn's algorithm: a vertex is visited after all its predecessors, when its layer is final.
     let mut next: Vec<usize> = (0..count)
         .filter(|vertex| in_degree[*vertex] == 0)
         .collect();
@@ -141,6 +148,7 @@ fn centers(vertices: &[Vertex], edges: &[(u32, u32)], gaps: Gaps) -> Vec<(f64, f
         ..Config::default()
     };
     let mut components = from_vertices_and_edges(&sizes, edges, &config);
+    // Stack the components in the order of their first vertices.
     components.sort_by_key(|(positions, ..)| positions.iter().map(|(vertex, _)| *vertex).min());
     let mut centers = vec![(0.0, 0.0); sizes.len()];
     let mut top = 0.0;
@@ -157,6 +165,7 @@ fn centers(vertices: &[Vertex], edges: &[(u32, u32)], gaps: Gaps) -> Vec<(f64, f
             &neighbors,
         );
 
+        // Move the component to the left edge, below the previous one.
         let mut left = f64::INFINITY;
         let mut upper = f64::INFINITY;
         for (vertex, (across, along)) in &positions {
@@ -180,6 +189,7 @@ fn centers(vertices: &[Vertex], edges: &[(u32, u32)], gaps: Gaps) -> Vec<(f64, f
 /// Compacts a sparse component, keeping the order in each layer. The library straightens long edges
 /// however much space that takes.
 fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors: &[Vec<usize>]) {
+    // The library returns only coordinates, so recover the layers and their order from those.
     positions.sort_by(|(_, (a_across, a_along)), (_, (b_across, b_along))| {
         a_along
             .total_cmp(b_along)
@@ -198,6 +208,8 @@ fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors:
         return;
     }
 
+    // Start with all vertices on one line. Each round moves a vertex to the mean position of its
+    // neighbors, and then pushes overlapping vertices apart.
     let mut offsets: HashMap<usize, f64> =
         positions.iter().map(|(vertex, _)| (*vertex, 0.0)).collect();
     for layer in std::iter::repeat_n(&layers, COMPACTION_ROUNDS).flatten() {

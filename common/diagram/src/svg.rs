@@ -101,6 +101,7 @@ fn draw_line(out: &mut String, line: &Line) {
         out,
         "<path class=\"{kind}\" marker-end=\"url(#end)\" d=\"M{x:.1} {y:.1}"
     );
+    // Each segment is a Bézier curve that starts and ends horizontally, so the joints are smooth.
     for pair in line.points.windows(2) {
         let (x, y) = pair[0];
         let (to_x, to_y) = pair[1];

@@ -1,4 +1,7 @@
 //! Text formats: DOT for Graphviz, Mermaid for Markdown, JSON for scripts.
+//!
+//! These formats have no coordinates; the tool that reads them does the layout. DOT and Mermaid
+//! share one writer, which turns each composite step, such as a map or a loop, into a subgraph.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -168,6 +171,7 @@ impl Writer<'_> {
         }
 
         let anchor = |node| self.anchors.get(&(section, node)).cloned();
+        // An empty composite has no node to which Graphviz could attach the edge.
         let (Some(tail), Some(head)) = (anchor(from), anchor(to)) else {
             return;
         };

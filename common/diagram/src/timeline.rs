@@ -156,6 +156,7 @@ fn draw_row(
 
 fn draw_bar(out: &mut String, axis: &TimeAxis, bar: &Bar, top: f64) {
     let inset = if bar.class == "ready" { 8.0 } else { 4.0 };
+    // Keep very short attempts visible. The marker for earlier generations has no duration at all.
     let width_min = if bar.class == "before" { 8.0 } else { 1.5 };
     let x = axis.x_of(bar.from);
     let y = top + inset;
@@ -192,6 +193,7 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
             from.plus(attempt.duration)
         };
         let label = attempt_label(attempt);
+        // An attempt from before the run was retried lies to the left of the axis.
         if is_running || to >= start {
             lane.add(attempt_class(attempt.status), from, to, &label);
         } else {
@@ -199,6 +201,7 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
         }
     }
 
+    // Composites and other steps without attempts get one bar for their whole duration.
     if row.attempts.is_empty()
         && let Some(started_at) = row.started_at
     {

@@ -4,6 +4,10 @@
 //! [`syntax`] parses a source, and an [`outline`] divides it into parts, each with its
 //! [`references`]. The [`selection`] follows these through all modules that the step has imported.
 //! Sources are untrusted.
+//!
+//! For example, if `flow.py` defines the unrelated tasks `load` and `train`, the fingerprint for
+//! `load` leaves out `train`, so editing `train` keeps the cached result of `load`. A part *counts*
+//! if it is in the fingerprint. Whatever the analysis is unsure about counts.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -130,6 +134,8 @@ fn outline_of(
     if let Some(known) = memo().outlines.get(&hash) {
         return Some(known.clone());
     }
+    // The file may have been edited since it was hashed. Its outline would then be cached under the
+    // hash of other code.
     let source = read().filter(|source| Digest::of(source) == hash)?;
     let outline = Outline::of(&source).map(Arc::new);
     let mut memo = memo();

@@ -1,4 +1,8 @@
 //! Divides a module into the statements that every importer runs, and those that wait for a call.
+//!
+//! Only tasks, pipelines, the statements that launch them and the main block can be left out of a
+//! fingerprint. All else, including plain functions, is *common* code and always counts. Code is
+//! *inert* if evaluating it on import is known to have no side effect.
 
 use std::collections::HashMap;
 
@@ -112,6 +116,8 @@ impl Reader {
     fn add(&mut self, statement: &Stmt) {
         let own_digest = digest(&ComparableStmt::from(&self.without_options(statement)));
         let (role, evaluated) = self.classify(statement, own_digest);
+        // In `def train(seed=reseed())`, the default runs on import even if the task is never
+        // called. Such an expression becomes a common part of its own.
         for expression in evaluated {
             if self.has_effect(expression) {
                 let references = References::of_expression(expression);
@@ -126,6 +132,7 @@ impl Reader {
         }
 
         let references = References::of_statement(statement);
+        // The main block does not run on import, so it binds no names.
         if !matches!(role, Role::MainBlock) {
             self.forget(&references);
             self.learn_imports(statement);
@@ -161,6 +168,7 @@ impl Reader {
         if let Some(definition) = self.definition(statement, without_options) {
             return definition;
         }
+        // A step stops importing the module at the launch, and does not get to this statement.
         if let Some(name) = &self.launched {
             return (Role::Launch(name.clone()), Vec::new());
         }
@@ -173,6 +181,8 @@ impl Reader {
         without_options: Digest,
     ) -> Option<(Role, Vec<&'s Expr>)> {
         let (name, decorators) = header(statement)?;
+        // Dagmar's decorator must be the only one that is not inert. An unknown one could call the
+        // function, or register it where other code finds it.
         let mut others = decorators
             .iter()
             .filter(|decorator| !self.is_inert(decorator));
@@ -243,6 +253,7 @@ impl Reader {
             Stmt::AnnAssign(assignment) => assignment.value.as_ref()?,
             _ => return None,
         };
+        // Descend to the call that Python makes first.
         loop {
             first = match first {
                 Expr::Attribute(attribute) => &attribute.value,
@@ -288,6 +299,7 @@ impl Reader {
             Expr::Call(call) => !self
                 .qualified_name(&call.func)
                 .is_some_and(|name| INERT_FUNCTIONS.contains(&&*name)),
+            // `x := 1` binds a name.
             _ => part.is_named_expr(),
         })
     }
@@ -312,6 +324,8 @@ impl Reader {
         Some(path.join("."))
     }
 
+    /// Marks the names that some code may rebind as unknown. After `task = wrap(task)`, `@task` is
+    /// no longer Dagmar's decorator.
     fn forget(&mut self, references: &References) {
         if references.has_star_import {
             self.bindings = HashMap::new();
@@ -333,6 +347,7 @@ impl Reader {
         match statement {
             Stmt::Import(import) => {
                 for alias in &import.names {
+                    // `import a.b as c` binds the module `a.b`, but `import a.b` binds only `a`.
                     let name = if alias.asname.is_some() {
                         &alias.name
                     } else {

@@ -1,4 +1,8 @@
 //! The ways in which a piece of code can reach the top-level definitions of modules.
+//!
+//! A visitor applies Python's scoping rules to collect the global names that the code uses and
+//! binds. It also notes strings that could be names, and *reflection*, such as `globals()` or
+//! `eval`, with which code can reach a definition without naming it.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +19,9 @@ const REFLECTIVE_GLOBALS: [&str; 7] = [
     "pydoc",
     "runpy",
 ];
-/// Builtins that do so if they are called outside of functions, without an argument.
+/// Builtins that expose all globals if they are called outside of functions, without an argument.
 const SCOPE_BUILTINS: [&str; 3] = ["dir", "locals", "vars"];
-/// Functions and attributes that do so, whatever they belong to.
+/// Functions and attributes that reach definitions without naming them, on any object.
 const REFLECTIVE_NAMES: [&str; 12] = [
     "__globals__",
     "__import__",
@@ -32,6 +36,7 @@ const REFLECTIVE_NAMES: [&str; 12] = [
     "run_module",
     "run_path",
 ];
+/// Attributes that expose line numbers. With them, even a new blank line can change a result.
 const POSITION_NAMES: [&str; 7] = [
     "__firstlineno__",
     "co_firstlineno",
@@ -121,7 +126,7 @@ impl<'a> Collector<'a> {
     fn collect(visit: impl FnOnce(&mut Self)) -> References {
         let mut collector = Collector::default();
         visit(&mut collector);
-        // The module may then take itself for the main program.
+        // Code that assigns to `__name__` can make the main block run on import.
         collector.reflect_if(collector.found.bound.contains("__name__"));
         collector.found
     }
@@ -138,6 +143,8 @@ impl<'a> Collector<'a> {
             return;
         };
 
+        // Names are resolved at the end of the scope, because an assignment anywhere in a function
+        // makes the name local in all of it. Unbound names move to the enclosing scope.
         for path in paths {
             let is_bound = bound.contains(path[0]);
             // Until a class has bound a name, it finds the global one.
@@ -162,6 +169,7 @@ impl<'a> Collector<'a> {
         let Some((first, others)) = generators.split_first() else {
             return;
         };
+        // Python evaluates the first iterable in the enclosing scope, and the rest in a new one.
         self.visit_expr(&first.iter);
         self.in_scope(false, |this| {
             this.visit_expr(&first.target);
@@ -191,7 +199,7 @@ impl<'a> Collector<'a> {
     }
 
     fn add_global(&mut self, path: &[&str]) {
-        // `sys` may have another name.
+        // `sys.modules` reaches every module. Any `x.modules` counts, because of `import sys as x`.
         let has_modules = path.get(1) == Some(&"modules")
             || path.windows(2).any(|pair| pair == ["sys", "modules"]);
         self.reflect_if(has_modules || REFLECTIVE_GLOBALS.contains(&path[0]));
@@ -233,6 +241,7 @@ impl<'a> Collector<'a> {
         });
     }
 
+    /// Records a string that could name a definition, as in `getattr(module, "fit")`.
     fn add_string(&mut self, text: &str) {
         let names = text.split(['.', ':']);
         let is_name = |name: &str| name.chars().all(|c| c.is_alphanumeric() || c == '_');
@@ -259,6 +268,7 @@ impl<'a> Visitor<'a> for Collector<'a> {
     fn visit_stmt(&mut self, statement: &'a Stmt) {
         match statement {
             Stmt::FunctionDef(function) => {
+                // Decorators, defaults and annotations belong to the enclosing scope.
                 self.bind(function.name.as_str());
                 for decorator in function.decorator_list.iter() {
                     self.visit_decorator(decorator);

@@ -1,4 +1,6 @@
-//! Selects the parts of a step's modules that count.
+//! Selects the parts of a step's modules that *count*: those that go into its fingerprints. This is
+//! a reachability analysis. It starts at the step's function, the tasks that were called, and the
+//! code that runs on import, and follows the names that these use.
 //!
 //! Names are matched across all modules, whichever of them defines a name. That errs on the side of
 //! counting, and covers star imports and re-exports.
@@ -47,6 +49,7 @@ struct Selection<'a> {
 
 impl<'a> Selection<'a> {
     fn of(modules: &Modules<'a>, entry: &'a EntryPoints) -> Self {
+        // An unknown entry point, or a module that cannot be analysed, could reach any definition.
         let is_known =
             entry.function.is_some() && modules.iter().all(|(_, outline)| outline.is_some());
         let mut this = Selection {
@@ -66,6 +69,7 @@ impl<'a> Selection<'a> {
             .filter(|name| Some(*name) != entry.function.as_ref());
         this.pending
             .extend(called.map(|name| (name.as_str(), Reason::Reference)));
+        // Follow the code that always runs, and set the other parts aside under their names.
         for part in parts(modules) {
             match &part.role {
                 Role::Common => this.follow(part),
@@ -87,9 +91,11 @@ impl<'a> Selection<'a> {
             }
         }
 
+        // Selecting a name can make more parts count, which adds their names to the work list.
         while let Some((name, reason)) = this.pending.pop() {
             this.select(name, reason);
         }
+        // With reflection every part counts, and one that was not followed may read line numbers.
         if this.reflection != Reflection::Nothing {
             let all = parts(modules).map(|part| part.references.reflection);
             this.reflection = all.fold(this.reflection, Reflection::max);
@@ -101,6 +107,7 @@ impl<'a> Selection<'a> {
         if !self.selected.insert((name, reason)) {
             return;
         }
+        // After `from models import fit as train`, selecting `train` selects `fit` too.
         let originals = self.imports.originals.get(name).into_iter().flatten();
         self.pending
             .extend(originals.map(|original| (*original, reason)));
@@ -149,6 +156,7 @@ impl<'a> Selection<'a> {
     }
 
     fn fingerprint(&self, outline: &Outline) -> Option<Fingerprint> {
+        // Hashes of syntax trees ignore positions, so the module's bytes have to count instead.
         if self.reflection == Reflection::LineNumbers {
             return None;
         }
@@ -156,6 +164,8 @@ impl<'a> Selection<'a> {
         let mut rest = Vec::new();
         for part in &outline.parts {
             let counts = self.counts(part);
+            // The options of the step's own task are in the step's definition already. They count
+            // here only if other code names the task, and so could read them.
             let (name, hash) = match &part.role {
                 Role::Task {
                     name,
@@ -227,12 +237,15 @@ impl<'a> Imports<'a> {
                 if matches!(part.role, Role::Common) {
                     this.required.insert(name);
                 }
+                // `from config import config` gives an object in `config.py`, not that module. If
+                // `config` is a package, though, it may give a submodule.
                 if !import.is_from_namesake || packages.contains(name) {
                     aliases.entry(name).or_default().push(alias);
                 }
             }
         }
 
+        // Follow chains of aliases: one module has `import models as m`, and another imports `m`.
         let mut pending = Vec::from_iter(this.modules.iter().copied());
         while let Some(name) = pending.pop() {
             let found = aliases.remove(name).unwrap_or_default();

@@ -1,4 +1,8 @@
 //! Parses untrusted source, and hashes syntax trees.
+//!
+//! Hashing the tree instead of the text ignores comments and formatting. That is safe only if
+//! different programs have different trees, so a source that the parser may read differently from
+//! Python is rejected. So is one that is deep enough to overflow the stack.
 
 use std::hash::{Hash, Hasher};
 

@@ -1,4 +1,7 @@
 //! `/livez`, `/healthz`, `/readyz` and `/metrics`.
+//!
+//! The first two succeed while the process responds, and `/readyz` while its required checks pass.
+//! A coordinator adds these routes to its API port; a worker serves them with [`serve`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,6 +132,7 @@ fn render_metrics(endpoints: &Endpoints) -> String {
 pub async fn serve(listener: TcpListener, routes: Router) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(slot) = slots.clone().acquire_owned().await {
+        // An error such as too many open files would recur at once, so pause before retrying.
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;

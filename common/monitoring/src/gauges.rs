@@ -1,4 +1,8 @@
 //! Gauges in the text format of Prometheus.
+//!
+//! Each scrape writes them anew, so the series of a removed worker or pipeline disappears with it.
+//! `declare` starts a gauge, and each `sample` adds a line such as `dagmar_workers{state="lost"}
+//! 2`.
 
 use std::fs;
 

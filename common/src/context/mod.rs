@@ -276,6 +276,7 @@ impl RunContext {
             return Some(*pinned);
         }
         if let Some(started_at) = started_at {
+            // The run may have got new code since then. Find the snapshot that was current.
             for replaced in &self.replaced_snapshots {
                 if replaced.until.is_some_and(|until| until >= started_at) {
                     return replaced.snapshot;

@@ -1,4 +1,8 @@
 //! The files in which the working tree of a run may have differed from its snapshot (decision 0108).
+//!
+//! The steps of a run *in place* use the user's directory, which can be edited while they run. Each
+//! edit is recorded with a time range, to tell which attempts may have seen it. An edit with an
+//! empty path stands for any file.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -65,6 +69,8 @@ impl RunContext {
             bytes += known.encoded_len();
         }
 
+        // Dropping the edit would claim that the file is unchanged. Widen it to "any file" instead,
+        // which also covers all further edits.
         if bytes > EDITS_BYTES_MAX {
             edit.path.clear();
         }

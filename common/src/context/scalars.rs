@@ -53,6 +53,7 @@ impl Message for Digest {
 }
 
 fn seconds_and_nanos(time: WallTime) -> (i64, i32) {
+    // Protobuf requires non-negative nanoseconds, also for times before 1970.
     let micros = time.0.rem_euclid(MICROS_PER_SECOND) as i32;
     (
         time.0.div_euclid(MICROS_PER_SECOND),
@@ -75,6 +76,7 @@ impl Message for WallTime {
         buf: &mut impl Buf,
         context: DecodeContext,
     ) -> Result<(), DecodeError> {
+        // Fields arrive one at a time and in any order, so keep the half that is already decoded.
         let (mut seconds, mut nanos) = seconds_and_nanos(*self);
         match tag {
             1 => encoding::int64::merge(wire_type, &mut seconds, buf, context)?,

@@ -1,5 +1,9 @@
 //! What a step takes from its scope by name: the arguments in `with`, and the placeholders in its
 //! catalog names and `env`.
+//!
+//! The *scope* is the set of parameters that are visible to a step. A graph has one task for all
+//! items of a map; *binding* it to the scope of one item turns `out/${region}.csv` into
+//! `out/eu.csv`.
 
 use std::sync::Arc;
 
@@ -143,6 +147,7 @@ impl Task {
             .as_deref()
             .map(|all| StepArgument::resolve_all(all, scope))
             .transpose()?;
+        // With nothing to substitute, share the task instead of copying it for each item.
         if self.templates().all(Template::is_plain) {
             return Ok(BoundTask {
                 task: Arc::clone(self),
@@ -179,15 +184,17 @@ impl Task {
         })
     }
 
-    /// Leaves a template that needs a worker as it is. The worker has only the step's parameters.
+    /// Substitutes one value of `env`, or leaves it as it is if only the worker can resolve it.
     fn bind_variable(
         &self,
         text: &str,
         values: &TemplateValues<'_>,
     ) -> Result<String, TemplateError> {
         if let Some(value) = Template(text).to_variable(values)? {
+            // The worker reads the result as a template again, and must not expand a `${…}` in it.
             return Ok(Template::escape(&value));
         }
+        // With `with`, the worker gets only those parameters, and would not find any other name.
         let mut names = Template(text)
             .placeholders()
             .map(|placeholder| placeholder.name());

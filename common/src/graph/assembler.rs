@@ -1,4 +1,8 @@
 //! Incremental decoding of a graph: chunks are converted as they arrive, and checks run in steps.
+//!
+//! Decoding a large graph at once would stall the replicated state machine. Instead, a caller
+//! passes the bytes to `push`, calls `advance` with a budget until some of it is left over, and
+//! takes the graph from `finish`. One *unit* of budget pays for one node, edge or table row.
 
 use super::decoder::StreamingDecoder;
 use super::verifier::Verifier;
@@ -40,8 +44,9 @@ impl GraphAssembler {
         }
     }
 
-    /// Rejects a graph that can be read, but not run at this rule level. Programs of a lower level
-    /// reject a later key at its byte, so call this after each push.
+    /// Rejects a graph that can be read, but not run at this rule level. Call it after each push:
+    /// an older replica fails as soon as it decodes an unknown key, and all must fail at the same
+    /// point.
     pub fn check_runnable(&self, level: u32) -> Result<(), DecodeError> {
         if self.reader.has_too_many_patterns {
             return Err(DecodeError::TooManyPatterns);
@@ -58,6 +63,7 @@ impl GraphAssembler {
         let verification = match &mut self.verification {
             Some(verification) => verification,
             None => {
+                // The first call ends decoding, and starts verification.
                 let footprint = self.reader.meter.footprint;
                 let (graph, digest) = std::mem::take(&mut self.reader).finish()?;
                 self.verification.insert(Verification {
@@ -88,6 +94,7 @@ impl GraphAssembler {
             return Err(DecodeError::Malformed("the input is empty".to_owned()));
         };
 
+        // These columns are not stored. The verifier has computed them along the way.
         for (section, derived) in graph.sections.iter_mut().zip(verifier.derived) {
             section.incoming = derived.incoming;
             section.ranks = derived.ranks;

@@ -1,4 +1,7 @@
 //! Building a section: nodes in order of declaration, then edges in any order.
+//!
+//! A [`Section`] keeps the edges of all nodes in one array, grouped by source, so they cannot be
+//! added one by one. The compiler collects them here first.
 
 use super::rank::Ranking;
 use super::{EdgeKind, NodeKind, Section};

@@ -1,4 +1,8 @@
 //! The graph's bytes: one canonical protobuf message, which is stored, sent and hashed.
+//!
+//! Protobuf allows many encodings of one message. A graph is identified by the hash of its bytes,
+//! so only the *canonical* one, which [`encode`] writes, is accepted. This file converts between
+//! the generated `wire` types and the graph's own; `decoder.rs` reads the byte stream.
 
 use prost::Message as _;
 use thiserror::Error;
@@ -126,6 +130,8 @@ fn to_wire(graph: &Graph) -> wire::Graph {
 }
 
 fn section_to_wire(section: &Section) -> wire::Section {
+    // A node's kind is split into two columns: a tag for every node, and a table index for only
+    // those nodes that have one.
     let mut references = Vec::new();
     let mut kinds = Vec::with_capacity(section.kinds.len());
     for kind in &section.kinds {
@@ -438,6 +444,7 @@ fn catalog_from_wire(catalog: wire::Catalog) -> Result<Catalog, DecodeError> {
         is_optional: optional,
         is_hash_only: hash_only,
     };
+    // `encode` omits an empty catalog, so accepting one would give a task two encodings.
     if catalog.is_empty() {
         Err(malformed("a task has an empty catalog"))
     } else {
@@ -666,6 +673,7 @@ fn parameter_to_wire(parameter: &Parameter) -> wire::Parameter {
 
 pub(super) fn parameter_from_wire(message: wire::Parameter) -> Result<Parameter, DecodeError> {
     let kind = type_from_wire(message.kind)?;
+    // Embedded JSON must be canonical too, or `[1,2]` and `[1, 2]` would make different graphs.
     for text in message.default.iter().chain(&message.choices) {
         let value = Value::parse(text).map_err(|error| {
             DecodeError::Malformed(format!("a default or a choice is not valid JSON: {error}"))

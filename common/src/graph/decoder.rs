@@ -1,4 +1,9 @@
 //! Streaming decoder of a graph: canonical bytes in chunks, each converted to rows at once.
+//!
+//! A section can be too large to decode in one go, so its protobuf framing is parsed by hand. Small
+//! messages, such as tasks, are decoded by prost once they are complete. A chunk can end anywhere:
+//! the reading functions return the number of bytes consumed, and 0 means that they need more
+//! input.
 
 use prost::Message;
 use sha2::Digest as _;
@@ -62,6 +67,7 @@ impl StreamingDecoder {
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
         self.hasher.update(bytes);
         let mut rest = std::mem::take(&mut self.pending);
+        // Without a leftover from the last chunk, read in place and copy only the incomplete end.
         if rest.is_empty() {
             let used = self.read(bytes)?;
             rest.extend_from_slice(&bytes[used..]);
@@ -114,6 +120,8 @@ impl StreamingDecoder {
             return Err(malformed("the version is missing"));
         }
 
+        // Protobuf tolerates unknown, reordered and repeated fields. We cannot, because each would
+        // give the same graph another hash.
         let is_duplicate = field == self.field && !graph_field::is_repeated(field);
         if field > graph_field::LAST || field < self.field || is_duplicate {
             return Err(DecodeError::NotCanonical);
@@ -143,6 +151,7 @@ impl StreamingDecoder {
             }
             _ => {
                 let length = usize::try_from(value).unwrap_or(usize::MAX);
+                // Nothing has been recorded yet, so the tag is simply read again with more input.
                 let Some(body) = bytes[used..].get(..length) else {
                     return Ok(0);
                 };
@@ -195,6 +204,7 @@ impl StreamingDecoder {
             graph_field::SETTINGS => {
                 self.graph.settings = super::PipelineSettings::from_wire(decode_canonical(body)?)?
             }
+            // Only `COMPOSITES` is left: `begin_field` handles or rejects all other numbers.
             _ => {
                 let composite = composite_from_wire(decode_canonical(body)?)?;
                 self.graph.composites.push(composite);
@@ -229,6 +239,7 @@ impl OpenSection {
 
         let field = tag >> 3;
         let used = used + length_bytes;
+        // In canonical form, columns are in ascending order and empty ones are omitted.
         if field <= self.field || field > column::LAST || length == 0 {
             return Err(DecodeError::NotCanonical);
         }
@@ -251,6 +262,7 @@ impl OpenSection {
 
     /// Reserves memory for the new column, if its length determines the number of rows.
     fn reserve(&mut self) {
+        // The length is only the sender's claim, so it must not cause an unbounded allocation.
         let capacity = self.column_remaining.min(SECTION_NODES_MAX);
         let nodes = self.rows.kinds.len();
         let rows = &mut self.rows;
@@ -295,6 +307,7 @@ impl OpenSection {
                 rows.targets.push(NodeNo(target));
                 Ok(())
             })?,
+            // Only `EDGE_KINDS` is left.
             _ => read_byte_column(bytes, &mut rows.edge_kinds, parse_edge_kind)?,
         };
         self.column_remaining -= used;
@@ -407,6 +420,7 @@ fn read_varint_column(
 fn utf8_prefix(bytes: &[u8], is_complete: bool) -> Result<&str, DecodeError> {
     let valid = match std::str::from_utf8(bytes) {
         Ok(text) => return Ok(text),
+        // The chunk ends within a character, whose other bytes are still to come.
         Err(error) if error.error_len().is_none() && !is_complete => &bytes[..error.valid_up_to()],
         Err(_) => return Err(malformed("a name is not valid UTF-8")),
     };
@@ -418,6 +432,7 @@ fn read_varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, DecodeError> {
     let mut number = 0_u64;
     for (index, byte) in bytes.iter().enumerate() {
         let bits = u64::from(byte & 0x7f);
+        // Nine bytes hold 63 bits, so the tenth may add only one.
         if index > 9 || (index == 9 && bits > 1) {
             return Err(malformed("a number is too long"));
         }

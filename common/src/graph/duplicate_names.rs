@@ -1,4 +1,8 @@
 //! Duplicate detection for the names of one section.
+//!
+//! The verifier works on a budget, and a section can be very large. So names are first distributed
+//! over buckets by their hash, which puts equal names together. Each bucket is then sorted and
+//! searched on its own.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -40,6 +44,7 @@ impl DuplicateNameFinder {
 
     pub fn add(&mut self, section: &Section, node: NodeNo) {
         let hash = self.hasher.hash_one(section.name(node));
+        // One half of the hash selects the bucket, and the other orders the names within it.
         let bucket = (hash >> 32) as usize % self.buckets.len();
         self.buckets[bucket].push(HashedName {
             hash: hash as u32,
@@ -52,6 +57,7 @@ impl DuplicateNameFinder {
         let until = buckets.min(self.buckets.len());
         for bucket in &mut self.buckets[self.compared.min(until)..until] {
             let found = duplicate_in(section, std::mem::take(bucket));
+            // Buckets differ between replicas. Taking the lowest node makes all report the same.
             self.first_duplicate = self.first_duplicate.into_iter().chain(found).min();
         }
         self.compared = self.compared.max(until);

@@ -1,4 +1,7 @@
 //! The [footprint](crate::footprint) of a graph in a coordinator, counted while it is decoded.
+//!
+//! A few encoded bytes can decode to much memory, so a limit on the size of a submission is not
+//! enough. The decoder charges a fixed estimate for each part, and stops at the limit.
 
 use super::DecodeError;
 use super::field_numbers::{column, graph_field};
@@ -37,6 +40,7 @@ impl Meter {
     /// Counts a column of a section by its encoded length.
     pub fn add_column(&mut self, field: u64, length: u64) -> Result<(), DecodeError> {
         let expansion = match field {
+            // At worst, each byte is a varint that becomes a `u32`.
             column::NAME_LENGTHS | column::EDGE_COUNTS | column::TARGETS => 4,
             // The kind of a node, and its derived columns.
             column::KINDS => 16,

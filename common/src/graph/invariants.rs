@@ -1,4 +1,8 @@
 //! The invariants that a graph must satisfy before it runs; the state machine relies on them.
+//!
+//! The compiler reports mistakes in a pipeline with better messages, but a client can submit any
+//! bytes, so the rules are checked again on decoding. This file has the rules for a single task or
+//! composite. `verifier.rs` calls them, and checks the edges and the nesting of sections.
 
 use std::collections::HashSet;
 
@@ -155,6 +159,7 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
         }
     }
 
+    // A dynamic composite has no section until a step generates one.
     if composite.sections().is_empty() && !composite.is_dynamic() {
         return Err("no branches are defined");
     }
@@ -324,6 +329,7 @@ fn verify_catalog(catalog: &Catalog) -> Result<(), &'static str> {
         .chain(&catalog.put)
         .chain(&catalog.requested);
     for pattern in patterns {
+        // The values of placeholders are unknown until the step runs, so check with a stand-in.
         if PathPattern::validate(&Template(pattern).filled_with("x")).is_err() {
             return Err("a catalog pattern is malformed or outside the working directory");
         }

@@ -1,4 +1,8 @@
 //! What a map iterates over, and how many of its items may fail.
+//!
+//! A map runs its body once for each item. Items come from a list, from the files of a directory,
+//! or from a *matrix*, the cross product of several lists. These types only describe the source;
+//! [`crate::map_items`] computes the items at run time.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -101,6 +105,7 @@ impl MapItems {
     /// The values of those parameters, as JSON, for the text of one item.
     pub fn bindings<'a>(&'a self, item: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         let whole = self.iterate_as.as_deref().map(|name| (name, item));
+        // An item of a matrix is an object whose fields are in the order of the keys.
         self.bound_keys()
             .zip(json_list::field_values(item))
             .chain(whole)

@@ -1,4 +1,8 @@
 //! Merging one graph into another: a nested file, or a dynamic section.
+//!
+//! The parts of a graph refer to each other by table index. Merging appends the other graph's rows
+//! and shifts their indices, so all existing indices stay valid. That lets a running graph take a
+//! *dynamic* section, one that a step has generated.
 
 use thiserror::Error;
 
@@ -30,10 +34,12 @@ impl Graph {
         other: Graph,
         mut intern: impl FnMut(&mut Vec<Task>, Task) -> TaskNo,
     ) -> SectionNo {
+        // The current lengths of the tables are the offsets for the indices of `other`.
         let first = SectionNo(self.sections.len() as u32);
         let composites = self.composites.len() as u32;
         let waits = self.waits.len() as u32;
         self.waits.extend(other.waits);
+        // Tasks may be deduplicated, so they need a table of new numbers instead of an offset.
         let own_tasks = &mut self.tasks;
         let tasks: Vec<TaskNo> = other
             .tasks
@@ -105,6 +111,7 @@ impl Graph {
             source_digest: source,
             body,
         });
+        // `graft` does not renumber parents. The new root, which has none, goes below `node`.
         for rows in &mut section.sections {
             rows.parent = match rows.parent {
                 Some((outer, outer_node)) => Some((SectionNo(body.0 + outer.0), outer_node)),
@@ -121,6 +128,7 @@ impl Graph {
 
     /// Whether this is the graph `submitted` extended by dynamic sections.
     pub fn extends_graph(&self, submitted: &Graph) -> bool {
+        // Add to a copy everything that dynamic sections can add. Any other difference remains.
         let mut extended = submitted.clone();
         for (composite, current) in extended.composites.iter_mut().zip(&self.composites) {
             if let CompositeMode::Dynamic { sections, .. } = &mut composite.mode
@@ -152,6 +160,7 @@ impl Graph {
             .iter()
             .filter(|description| is_new(description.section));
         extended.step_descriptions.extend(descriptions.cloned());
+        // The original tasks also mask the secrets that generated tasks declare.
         propagate_between_tasks(&mut extended.tasks);
         extended == *self
     }

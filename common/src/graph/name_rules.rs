@@ -41,6 +41,7 @@ pub fn is_env_name(name: &str) -> bool {
 /// container engine checks the exact rules.
 pub fn is_image(name: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:/@".contains(c);
+    // An Apptainer image is a file. No name may start with `-`, which would make it an option.
     let is_path = name.starts_with(['/', '.']) && name.ends_with(".sif");
     name.len() <= IMAGE_BYTES_MAX
         && (is_path || name.starts_with(|first: char| first.is_ascii_alphanumeric()))

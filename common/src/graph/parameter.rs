@@ -1,4 +1,7 @@
 //! The declared parameters of a pipeline, and how their types parse text.
+//!
+//! Values are JSON, but the command line and shell steps supply plain text. The declared type
+//! resolves the ambiguity: `42` is a number, unless its parameter has the type `text`.
 
 use std::collections::BTreeMap;
 
@@ -53,6 +56,7 @@ impl ParameterKind {
     /// Infers the type of a value.
     pub fn of(value: &Value) -> Self {
         let json = value.raw_json();
+        // The first byte of a JSON text gives its type, so a large value need not be parsed.
         match json.as_bytes().first() {
             None | Some(b'n') => ParameterKind::Any,
             Some(b't' | b'f') => ParameterKind::Boolean,
@@ -144,6 +148,7 @@ fn is_datetime(text: &str) -> bool {
     let Some((date, time)) = text.split_at_checked(DATE_BYTES) else {
         return false;
     };
+    // jiff also accepts a suffix such as `[Europe/Paris]`, which is not RFC 3339.
     is_date(date)
         && time.starts_with(['T', ' '])
         && !time.contains('[')
@@ -158,6 +163,7 @@ impl ParameterKinds {
     /// Types declared in `parameters` take precedence over those in `returns`, and earlier tasks
     /// over later ones.
     pub fn of(graph: &Graph) -> Self {
+        // The last entry for a name wins in the map, so collect in order of rising precedence.
         let returned = graph
             .tasks
             .iter()

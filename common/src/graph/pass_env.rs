@@ -190,8 +190,8 @@ impl Graph {
 
     /// Replaces the values of all passed variables.
     ///
-    /// The graph decides what is read. So read the environment only for a graph that the user has
-    /// named, and never for one from a record.
+    /// The graph names the variables, so a graph from somebody else's record could ask for the
+    /// user's credentials. Pass the real environment only for a pipeline that the user has named.
     pub fn bind_passed_variables(
         &mut self,
         read: impl Fn(&str) -> Option<OsString>,

@@ -1,6 +1,8 @@
 //! Dot paths, which address the steps and frames of a graph: `map.3.step`.
 //!
-//! Users see them through [`crate::step_path`].
+//! Names of nodes alternate with keys of *frames*, the instances of a composite's body:
+//! `each.3.fit` is the step `fit` in item 3 of the map `each`. Users see `each[3].fit`; see
+//! [`crate::step_path`].
 
 use std::borrow::Cow;
 
@@ -199,6 +201,7 @@ impl Graph {
         let (Some(components), Some(other)) = (resolve(path), resolve(other)) else {
             return false;
         };
+        // The order is decided where the paths part. If they never do, one contains the other.
         let fork = components
             .iter()
             .zip(&other)
@@ -207,12 +210,14 @@ impl Graph {
             return false;
         };
 
+        // Two nodes of one frame are ordered by edges, but a finalizer can wait without any.
         if this.node != other.node {
             let waits_as_finalizer = self.ends_section(other.section, other.node)
                 && !self.ends_section(this.section, this.node);
             return waits_as_finalizer || self.leads_to(this, other.node);
         }
 
+        // Two frames of one composite.
         match self.composite_at(this) {
             Some(composite) if composite.is_loop() => this.frame < other.frame,
             // All items precede the reducer, whose frame has the highest number.

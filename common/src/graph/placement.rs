@@ -1,4 +1,8 @@
 //! Placement: the workers on which a task may run, and its priority in the queue.
+//!
+//! A task asks for *amounts*, such as memory or GPUs, and for *labels* that a worker must have.
+//! Secrets are matched as labels too: a worker that provides the variable `TOKEN` has the label
+//! `secret/TOKEN`.
 
 use crate::limits::PLACEMENT_ENTRIES_MAX;
 use crate::namespace::{Namespace, NamespaceSet};
@@ -155,6 +159,7 @@ impl Placement {
 
     /// Whether a worker with these labels may run the task.
     pub fn allows(&self, labels: &[(String, String)]) -> bool {
+        // The lifetime is stored among the labels, but is a minimum, not a value to match.
         self.requires
             .iter()
             .filter(|(key, _)| key != LIFETIME)
@@ -250,6 +255,7 @@ pub fn parse_thousandths(number: &str) -> Option<u64> {
     if integer.is_empty() || fraction.len() > 3 || !all_digits(integer) || !all_digits(fraction) {
         return None;
     }
+    // `1.5` becomes `1500`, without the rounding errors of a float.
     format!("{integer}{fraction:0<3}").parse().ok()
 }
 

@@ -1,4 +1,8 @@
 //! Node ranks: the topological order of a section that decides whose output is visible.
+//!
+//! If a step sees two outputs with the same name, the one from the node with the higher rank wins,
+//! whichever finished first. Ranks come from Kahn's algorithm, with ties broken by the order of
+//! declaration. It can pause after any node or edge, because the verifier works on a budget.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -36,6 +40,7 @@ impl Ranking {
     /// Processes up to `budget` nodes and edges; true once every node has its rank.
     pub fn advance(&mut self, section: &Section, incoming: &[u32], budget: &mut u64) -> bool {
         while *budget > 0 {
+            // Finish the edges of the last ranked node first: they may make an earlier node ready.
             let batch = next_batch(&self.edges, *budget);
             self.edges.start = batch.end;
             *budget -= batch.len() as u64;
@@ -51,6 +56,7 @@ impl Ranking {
                 return false;
             }
             *budget -= 1;
+            // Search for the next root, one node at a time, so that the search is paid for too.
             if incoming.get(self.root).is_some_and(|count| *count > 0) {
                 self.root += 1;
                 continue;
@@ -66,6 +72,7 @@ impl Ranking {
         false
     }
 
+    /// Takes the next root or the first ready node, whichever was declared earlier.
     fn next(&mut self, nodes: usize) -> Option<NodeNo> {
         let root = NodeNo(self.root as u32);
         let ready = self.ready.peek().map(|Reverse(node)| *node);

@@ -1,4 +1,4 @@
-//! The rule level that a graph needs.
+//! The [rule level](crate::rule_level), or version of the replicated rules, that a graph needs.
 //!
 //! Old and new coordinators of one cluster must accept the same graphs. So a key that was added
 //! after level 1 is rejected until the log has reached the level that introduced it.

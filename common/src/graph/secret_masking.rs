@@ -1,4 +1,8 @@
 //! Tells each task the secrets of all other tasks, so that it masks them too.
+//!
+//! Masking removes the values of secrets from a step's output. One step can write a token to a file
+//! that another prints, so masking only a task's own secrets is not enough. Only names are copied
+//! here; workers look up the values.
 
 use std::collections::BTreeSet;
 
@@ -57,9 +61,11 @@ impl DeclaredSecrets {
             return;
         };
         for Task { secrets, .. } in tasks {
+            // A task without secrets has no source of its own, so it can take the first one.
             if secrets.exposed().next().is_none() {
                 secrets.source = first.clone();
             }
+            // Start afresh, because this runs again when a generated section adds secrets.
             secrets.masked = Vec::new();
             secrets.other_sources = Vec::new();
             for (source, names) in &self.0 {

@@ -1,4 +1,7 @@
 //! The wire form and the validation of a task's secrets.
+//!
+//! A graph holds only the names of secrets and their *source*, the provider in which a worker looks
+//! them up. It never holds their values.
 
 use super::codec::{DecodeError, malformed, plugin_from_wire, wire};
 use super::{SecretSource, Secrets, is_env_name};
@@ -15,6 +18,7 @@ pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
         source,
         other_sources,
     } = secrets.clone();
+    // Each other source reuses the message `Secrets`, with only `source` and `masked` set.
     let others = other_sources
         .into_iter()
         .map(|(source, masked)| wire::Secrets {

@@ -1,4 +1,11 @@
 //! One section in compressed rows: names, kinds, and edges by offset.
+//!
+//! A section is the DAG of a pipeline, or of the body of a composite. It is stored as parallel
+//! arrays (compressed sparse rows), with no allocation for each node. The edges 0→1, 0→2 and 1→2
+//! are `targets = [1, 2, 2]` and `edge_ends = [2, 3, 3]`.
+//!
+//! A *chain* is a group of nodes that are linked by `next` and `on_failure`, and starts at its
+//! *head*.
 
 use std::ops::Range;
 

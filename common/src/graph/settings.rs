@@ -1,7 +1,8 @@
 //! The settings of a pipeline as a whole: its partitions, triggers, limits and alerts.
 //!
-//! `apply` decodes graphs and runs no third-party code, so cron expressions and time zones are
-//! plain text here. [`PipelineSettings::validate`] checks them.
+//! The replicated state machine decodes graphs, and must not depend on a host's libraries or time
+//! zone database. So cron expressions and time zones are plain text here, and
+//! [`PipelineSettings::validate`] checks them separately.
 
 use bincode::{Decode, Encode};
 
@@ -278,6 +279,7 @@ impl PipelineSettings {
             return Err(malformed("a setting of the pipeline is out of range"));
         }
 
+        // Equal settings must have equal bytes: lists are sorted, and empty settings are omitted.
         let is_canonical = !settings.is_empty()
             && success.is_sorted_by(|a, b| a < b)
             && settings

@@ -1,4 +1,7 @@
 //! The kinds of steps, as users tell them apart.
+//!
+//! These are for display, and differ from the engine's [`NodeKind`]. For example, a polled command
+//! is a task to the engine, but a wait to the user.
 
 use bincode::{Decode, Encode};
 

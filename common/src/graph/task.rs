@@ -1,6 +1,9 @@
 //! Tasks: what a step runs, its environment, its artifacts, and its retry policy and limits.
 //!
-//! [`Task::fields`] says what each of them affects.
+//! A [`Task`] is the definition in the graph, and a *trial* is one execution of it.
+//! [`Task::fields`] classifies each setting by what it affects, which decides whether a change
+//! invalidates a result. A *resident process* is a Python process that is kept for several trials
+//! (`reuse`).
 
 use std::hash::{Hash, Hasher};
 
@@ -121,6 +124,7 @@ impl Task {
     /// All requirements on the worker. Secrets that workers provide count as labels.
     pub fn requirements(&self) -> Placement {
         let placement = match &self.secrets.source {
+            // Without a folder, the files are in the worker's own credentials directory.
             SecretSource::Files { folder } if folder.is_empty() => self
                 .placement
                 .with_secrets(SecretLocation::File, &self.secrets.names),
@@ -952,6 +956,7 @@ impl PythonFunction {
         let rest = text
             .strip_prefix("lambda")
             .filter(|rest| rest.contains(':'));
+        // `lambda_utils:run` is the path of a function, not a lambda.
         rest.is_some_and(|rest| !rest.starts_with(|c: char| c.is_alphanumeric() || c == '_'))
     }
 

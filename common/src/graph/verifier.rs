@@ -1,4 +1,10 @@
 //! Incremental verification of a graph, which also computes the derived columns.
+//!
+//! The replicated state machine verifies submitted graphs, and a large one must not stall it. So
+//! the checks are passes that stop when their budget is spent, and resume at the next call. The
+//! passes from `Section` to `Chains` repeat for each section. A *chain* is the nodes that one
+//! *head* reaches by `next` and `on_failure`; the *derived columns* are in-degrees, ranks and
+//! parents.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -140,6 +146,7 @@ impl Verifier {
             Pass::Rows => Pass::Names,
             Pass::Names => Pass::Chains,
             Pass::Chains => {
+                // The section is valid. Keep its derived columns, and go on to the next one.
                 let scratch = std::mem::take(&mut self.scratch);
                 let parent = match self.tree.parents[self.section] {
                     Some(link) if self.section > 0 => Some((link.section, link.node)),
@@ -198,6 +205,7 @@ impl Verifier {
         let rows = &graph.sections[self.section];
         let number = SectionNo(self.section as u32);
         rows.verify_columns(number)?;
+        // Parents are checked before their children, so without a link by now nothing runs this.
         match self.tree.parents[self.section] {
             None => return Err(VerifyError::InvalidParent(number)),
             Some(link) if link.depth > PIPELINE_DEPTH_MAX => {
@@ -225,6 +233,7 @@ impl Verifier {
         loop {
             match self.walk.next(rows, None, budget) {
                 WalkStep::Node(node) => {
+                    // All names share one string, and slicing it within a character would panic.
                     if !rows
                         .names
                         .is_char_boundary(rows.name_ends[node.0 as usize] as usize)
@@ -392,6 +401,7 @@ impl SectionTree {
         };
         for body in graph.composite(composite).sections() {
             let previous = self.parents[body.0 as usize].replace(link);
+            // A body must come after its parent, which rules out cycles among sections.
             if previous.is_some() || body <= parent_section {
                 return Err(VerifyError::InvalidParent(body));
             }
@@ -403,6 +413,7 @@ impl SectionTree {
 /// Checks that the edges of one node are sorted, with at most one `next` and one `on_failure`.
 fn verify_edges(rows: &Section, node: NodeNo, edges: Range<usize>) -> Result<(), NodeViolation> {
     let first = rows.edge_range(node).start;
+    // Compare each edge with the one before it, which may be in the previous batch.
     for index in edges.start.max(first + 1)..edges.end {
         let previous_kind = rows.edge_kinds[index - 1];
         let kind = rows.edge_kinds[index];
@@ -434,7 +445,9 @@ fn propagate_chain(
             EdgeKind::Needs if !is_head => return Err((target, NodeViolation::NeedsWithoutHead)),
             EdgeKind::State if is_terminal => return Err((target, NodeViolation::Terminal)),
             EdgeKind::Needs | EdgeKind::State => {}
+            // The remaining arms are for `next` and `on_failure`.
             _ if is_head => return Err((target, NodeViolation::ReachedHead)),
+            // Chains may share a terminal, and a node that no head reaches belongs to no chain.
             _ if is_terminal || chain == 0 => {}
             _ => {
                 let target_chain = &mut chains[target.0 as usize];

@@ -1,4 +1,7 @@
 //! Steps that wait without a process, and the policy of tasks that are polled.
+//!
+//! The coordinator handles a [`Wait`] itself, so an approval or a delay occupies no worker. A step
+//! with `until` does need one: it is a task that a [`PollPolicy`] repeats until it succeeds.
 
 use std::collections::BTreeSet;
 
@@ -174,6 +177,7 @@ impl Wait {
         if self.show().len() > SHOWN_FILES_MAX {
             return Err("`show` has too many entries");
         }
+        // The values of placeholders are unknown until the step runs, so check with a stand-in.
         let mut patterns = self
             .show()
             .iter()

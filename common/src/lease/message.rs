@@ -1,4 +1,9 @@
 //! The messages between a worker and its leader, the same over a channel and over gRPC.
+//!
+//! A *lease* is the right of one worker to run one *trial* (an attempt of a task). Messages name it
+//! by its *fence*, a fencing token. A worker opens a stream with `Hello`, which lists the leases
+//! that it still holds. A trial then normally takes four messages: `Start`, `Started`, `Outcomes`,
+//! `Recorded`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! The messages of the lease protocol between a leader's session and a worker's agent.
+//!
+//! A lease is the right of one worker to run one attempt of a task. `docs/concepts/leases.md`
+//! describes the protocol.
 
 mod message;
 mod outcome;

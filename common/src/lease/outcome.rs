@@ -1,4 +1,8 @@
 //! The outcome of a trial: the only durable fact that a worker contributes.
+//!
+//! A trial is one attempt of a task, and is identified by the *fence* (fencing token) of its lease.
+//! The worker keeps the outcome until the leader confirms that it is in the Raft log, so the same
+//! outcome can arrive more than once.
 
 use std::sync::Arc;
 
@@ -71,6 +75,7 @@ impl Outcome {
 
         let mut hasher = WordHasher(fence.hash());
         hasher.write_words(&[kind, detail, started_at.0 as u64, duration.0]);
+        // Each optional part starts with a tag: 1 or 2 for an output, 3 for the log, 4 for usage.
         for OutputValue { key, value, source } in outputs {
             hasher.write_word(1 + *source as u64);
             hasher.write_text(key);
@@ -101,6 +106,7 @@ impl Outcome {
             hasher.write_words(&[usage.requested_cpu_millis.into(), usage.requested_memory]);
         }
         hasher.write_text(last_lines);
+        // This is not a fence; it only borrows that hash function to mix the bits.
         Fence(hasher.0).hash()
     }
 }

@@ -1,4 +1,7 @@
 //! What an approval step asks, and the decision of a user.
+//!
+//! An approval step waits until a user approves or rejects it. Its `show` key lists patterns of
+//! artifacts, such as a report, that the user should look at first.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -15,8 +18,8 @@ use crate::time::WallTime;
 pub struct ApprovalPrompt {
     pub message: String,
     pub approvers: Approvers,
-    /// The state machine cannot read directories, so it returns this, and the service replaces it
-    /// with the fields below.
+    /// The unresolved `show`. The state machine cannot read the listings of directories, so the
+    /// service resolves this request into `files`, `missing` and `is_truncated`.
     pub request: Option<ShowRequest>,
     pub files: Vec<ShownFile>,
     /// The entries of `show` that match no file.

@@ -1,4 +1,7 @@
-//! How the record of a step of `type: run` names the run that it has started: in its reason.
+//! Links a step of `type: run` to the child run that it has started.
+//!
+//! The record of a step has no field for the child's id. The id is part of the step's `reason`, as
+//! in `waiting for run etl-7`, and this module both writes and parses those texts.
 
 use super::RunStatus;
 use crate::ids::{RunId, check_run_id};

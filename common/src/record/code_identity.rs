@@ -1,4 +1,7 @@
 //! Which code an attempt ran: the commit of its snapshot, or its container image.
+//!
+//! A run can have several identities, because a retry may bring new code, and a working tree may
+//! change during the run. [`super::NodeRecord::code_identity`] selects the one for an attempt.
 
 use bincode::{Decode, Encode};
 

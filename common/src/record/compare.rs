@@ -1,4 +1,9 @@
 //! Comparison of the records of two runs: the results of their steps, and their pipelines.
+//!
+//! `dagmar diff` and `dagmar reproduce` use it. Each side is first reduced to named texts, such as
+//! `output rate` or `file model.pt`, which are then compared by name. Arrays of two hold one
+//! element for each run. An output *varies* if the pipeline declares that it may differ, like a
+//! timestamp.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -189,6 +194,7 @@ fn compare_step(
     lister: &dyn ArtifactLister,
 ) -> Result<Outputs, Error> {
     let [left, right] = pair.map(result_attributes);
+    // Resolve the step and compile its patterns only if there is a difference to excuse.
     let varies = if left == right { Vec::new() } else { varies() };
     let names = left
         .keys()
@@ -206,6 +212,7 @@ fn compare_step(
         outputs.push((name.clone(), output));
     }
 
+    // So far directories were compared by hash. If one differs, name the files that do.
     let Some(first) = outputs.iter().position(is_differing_artifact) else {
         return Ok(outputs);
     };
@@ -219,6 +226,7 @@ fn compare_step(
             outputs.retain(|output| !is_differing_artifact(output));
             outputs.splice(first..first, files);
         }
+        // The run may have been imported without its files. Keep the comparison by hash.
         Err(error) if artifacts::is_unavailable(&error) => {}
         Err(error) => return Err(error),
     }

@@ -1,4 +1,7 @@
 //! Formatting of statuses, causes, times and sizes, for run logs and for display.
+//!
+//! There are two styles. JSON run logs are compatible with those of Magnus, a workflow engine in
+//! Python, and have `SUCCESS` and `0:03:12`. Text for people has `done` and `3m12s`.
 
 use super::eta::Eta;
 use super::{AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunState, RunStatus};
@@ -339,6 +342,7 @@ pub fn format_bytes(bytes: u64) -> String {
 /// `20,000 files, 200.0 MB`
 pub fn format_tree(tree: &TreeRef) -> String {
     let mut count = tree.files.to_string();
+    // Insert the separators from the right, so that the remaining positions do not shift.
     for at in (1..count.len()).rev().skip(2).step_by(3) {
         count.insert(at, ',');
     }

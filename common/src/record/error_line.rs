@@ -1,4 +1,7 @@
 //! The line of a failed attempt's output that best describes its error.
+//!
+//! Summaries and alerts have room for one line, and the last one is often a hint or unrelated
+//! output. These heuristics look for a line such as `KeyError: 'region'` instead.
 
 use super::AttemptRecord;
 use crate::lease::ExitReason;
@@ -36,7 +39,8 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
         .lines()
         .filter(|line| !line.trim().is_empty() && !line.starts_with(WARNING));
 
-    // The rest of a long message, hints and buffered standard output can follow an exception.
+    // The exception is the first line after a traceback's frames that looks like one. It need not
+    // be the last line: a long message, hints and buffered standard output can follow it.
     let mut exception = None;
     let mut is_in_traceback = false;
     for line in lines.clone() {

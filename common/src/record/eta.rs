@@ -1,4 +1,7 @@
 //! Estimates when a run will end, from earlier runs of its pipeline.
+//!
+//! The estimate is the range of their durations, without outliers. If they took 5, 10 and 20
+//! minutes, a run that is 7 minutes old is expected to take between 10 and 20.
 
 use super::{RunStatus, RunSummary};
 use crate::time::{Span, WallTime};
@@ -43,6 +46,7 @@ pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Et
     durations.sort_unstable();
     let longest = *durations.last()?;
     let elapsed = now.since(run.submitted_at);
+    // This run has already outlasted the shorter ones, so they no longer predict its end.
     durations.retain(|duration| *duration > elapsed);
     let trimmed = durations.len() / TRIM_DIVISOR;
     Some(

@@ -1,4 +1,9 @@
 //! The search for the failed steps of a run: the causes, without the composites that they fail.
+//!
+//! When `each.3.fit` fails, its *frame* (the item `each.3`) and its *composite* (the map `each`)
+//! usually fail too, but only the step should be reported. A run log lists a composite before its
+//! content, so a failed composite is held back until it is clear that no failure inside explains
+//! it.
 
 use super::json::StepIndex;
 use super::{FrameRecord, NodeRecord, NodeStatus, RunLogEntry};
@@ -91,6 +96,7 @@ impl FailureFinder {
                     return;
                 }
 
+                // The last frame that is reported also stands for all those beyond the limit.
                 let rest = u64::from(repeated.count).saturating_sub(UNFOLDED_FAILURES_MAX as u64);
                 for (number, (frame, nodes)) in (1..=UNFOLDED_FAILURES_MAX).zip(repeated.unfold()) {
                     self.enter(frame);
@@ -113,6 +119,7 @@ impl FailureFinder {
     }
 
     fn enter(&mut self, frame: FrameRecord) {
+        // No entry marks the end of a frame, so drop whatever does not contain the new one.
         self.frames
             .retain(|(outer, _)| is_inside(&frame.path, &outer.path));
         self.composites
@@ -135,6 +142,7 @@ impl FailureFinder {
         if node.status != NodeStatus::Failed {
             return;
         }
+        // A failure inside the held composite explains it. One outside means that none will.
         if let Some(composite) = self.unexplained.take()
             && !is_inside(&node.path, &composite.node.path)
         {

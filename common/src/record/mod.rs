@@ -1,4 +1,8 @@
 //! The record of a run: the source of archives and of every rendering of a run log.
+//!
+//! A run is a [`RunRecord`], which is small, and a stream of [`RunLogEntry`]s for its steps, which
+//! may be too long for memory. Live and archived runs have the same form, so the submodules that
+//! render or compare runs work on both. A run starts in *generation* 0, and each retry adds one.
 
 mod approval;
 pub mod archive_format;

@@ -1,4 +1,7 @@
 //! Describes a pipeline as texts, so that two pipelines can be compared key by key.
+//!
+//! The indices in two graphs are unrelated, so each graph is flattened to a map from step path to
+//! key to text: `each.*.fit`, `command`, `python fit.py`. The same texts show a step's settings.
 
 use std::collections::BTreeMap;
 
@@ -55,6 +58,7 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
             steps.insert(path, describe_step(graph, number, *node, predecessors));
         }
 
+        // Reordering steps can change results: of two outputs with one name, the higher rank wins.
         nodes.sort_by_key(|node| section.rank(*node));
         let names: Vec<&str> = nodes.into_iter().map(|node| section.name(node)).collect();
         let parent = steps
@@ -102,6 +106,7 @@ fn bodies_with_prefixes(composite: &Composite, path: &str) -> Vec<(SectionNo, St
     for (body, frame) in composite.sections().into_iter().zip(0..) {
         let key = composite.frame_key(frame, body);
         let is_number = key.bytes().all(|byte| byte.is_ascii_digit());
+        // A branch that is named `1` is not an index, and keeps its name.
         let key = if is_number && !has_names { "*" } else { &key };
         bodies.push((body, format!("{path}.{key}.")));
     }

@@ -1,4 +1,6 @@
 //! Which steps a retry runs again, and which results it keeps.
+//!
+//! These types only carry the request; `coordinator/runs/src/retry` plans the retry from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +17,8 @@ pub struct TransferredSteps {
 }
 
 impl TransferredSteps {
-    /// Drops the locations of output. At the receiver, they would name the output of other runs.
+    /// Drops the log ranges of the attempts. They are positions in the sender's log segments, and
+    /// at the receiver would point to the output of other runs.
     pub fn new(generation: u32, mut steps: Vec<NodeRecord>) -> TransferredSteps {
         for attempt in steps.iter_mut().flat_map(|step| &mut step.attempts) {
             attempt.log = None;

@@ -1,4 +1,8 @@
 //! The nodes of a run as a stream of entries, in which equal frames are folded into one.
+//!
+//! A *frame* is one item, branch or iteration of a composite step. *Folding* is run-length encoding
+//! for frames: if items 10 to 999 of a map were all cancelled in the same way, they become one
+//! [`RepeatedFrames`]. [`FrameFolder`] folds a stream, and [`unfold`] restores it.
 
 use std::sync::Arc;
 
@@ -180,10 +184,12 @@ impl FrameFolder {
                     nodes.push(node)
                 }
                 Some((frame, _)) if is_in_frame(&node, frame) => {
+                    // The node is a composite, and frames with nested frames are never folded.
                     self.spill(out);
                     out.push(RunLogEntry::Node(node));
                 }
                 _ => {
+                    // The node is outside the open frame, which ends the series of equal frames.
                     self.finish(out);
                     out.push(RunLogEntry::Node(node));
                 }
@@ -264,6 +270,8 @@ fn continues_fold(
         .path
         .strip_prefix(&*repeated.composite)
         .and_then(|rest| rest.strip_prefix('.'));
+    // `parse` also accepts `01` and `+1`, branch names that would not survive unfolding. Index 0
+    // cannot continue a fold anyway.
     let number = key
         .filter(|key| !key.starts_with(['0', '+']))
         .and_then(|key| key.parse().ok());

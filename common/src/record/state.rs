@@ -1,4 +1,7 @@
 //! The state of a run as users see it: its status, refined by what holds it up.
+//!
+//! Records store a [`RunStatus`] and an optional [`RunHold`], and [`RunState`] combines the two. A
+//! paused run, for example, has the status `Running` and the hold `Paused`.
 
 use bincode::{Decode, Encode};
 

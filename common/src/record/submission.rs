@@ -1,4 +1,7 @@
 //! A submission: everything a run starts with, compiled, merged and checked.
+//!
+//! A client builds it from the user's files and sends it to the run service. It can also be rebuilt
+//! from the record of an earlier run, to run that again.
 
 use std::sync::Arc;
 
@@ -46,6 +49,7 @@ impl Submission {
         context
             .code_identities
             .retain(|identity| !identity.is_change);
+        // A run that has been retried already has the time of its first submission.
         if record.generation == 0 {
             context.first_submit_time = Some(record.submitted_at);
         }

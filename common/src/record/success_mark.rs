@@ -1,4 +1,7 @@
 //! The record that a user has declared a step to have succeeded.
+//!
+//! A retry can mark a failed step as succeeded, for example after its work was done by hand, so
+//! that its dependents run. The mark says who did so, and why.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,9 @@
 //! The timeline of a run: its steps as rows, each with the times at which it waited and ran.
+//!
+//! A query asks for one *part* of the run: the root, a composite such as the map `each`, or a frame
+//! such as its item `each.3`. The rows are the part's direct children, and are built in one pass
+//! over the run log. The log does not say when a step became ready, so that is derived from the
+//! ends of its predecessors, in each frame (*level*) from the root down to the part.
 
 mod critical_path;
 mod time_range;
@@ -99,6 +104,7 @@ pub fn timeline<E>(
         .zip(builder.is_candidate)
         .filter_map(|(row, is_kept)| is_kept.then_some(row))
         .collect();
+    // The order is known only now, so the builder has kept all matching rows for paging here.
     if query.failed_first {
         rows.sort_by_cached_key(|row| (row.status != NodeStatus::Failed, !row.is_critical));
         rows = rows
@@ -179,6 +185,8 @@ impl<'a> TimelineBuilder<'a> {
         let mut levels = vec![Level::new(graph, SectionNo(0), "")];
         let mut composite = None;
         let mut offset = 0;
+        // Descend by one `STEP.KEY` pair of the path at a time. `composite` stays set if the path
+        // ends at a composite, whose frames are then the rows.
         while offset < path.len()
             && let Some(level) = levels.last_mut()
         {
@@ -248,6 +256,8 @@ impl<'a> TimelineBuilder<'a> {
             && let (Some(row), RunLogEntry::Node(node)) = (self.rows.last_mut(), &entry)
             && strip_ancestor(&path, &row.path).is_some()
         {
+            // A step nested in the last row adds to that row. It extends the row's times only if it
+            // ran in this generation or, like an approval, ended in it without an attempt.
             let is_decided = node.attempts.is_empty() && end >= Some(self.generation_start);
             if started_at.is_some() || is_decided {
                 row.started_at = row.started_at.into_iter().chain(started_at).min();
@@ -272,6 +282,7 @@ impl<'a> TimelineBuilder<'a> {
         let is_on_page = index.is_some_and(|index| index < self.query.limit);
         let is_candidate = is_selected && (is_on_page || self.query.failed_first);
         self.total += usize::from(is_selected);
+        // An iteration on another page is kept too, because its end is when the next one is ready.
         self.is_inside = is_candidate || self.is_loop;
         if !self.is_inside {
             return;
@@ -319,11 +330,13 @@ impl<'a> TimelineBuilder<'a> {
                 (Some(composite), _) if !is_critical(composite) => return,
                 (_, Some(inner)) if !level.is_critical_frame(inner.path) => return,
                 (_, Some(_)) => {}
+                // The innermost level, where the rows are the frames of a composite.
                 (Some(_), None) => {
                     for row in &mut self.rows {
                         row.is_critical = level.is_critical_frame(&row.path);
                     }
                 }
+                // The innermost level, where the rows are its own steps.
                 (None, None) => {
                     for (row, node) in self.rows.iter_mut().zip(&self.nodes) {
                         row.is_critical = node.is_some_and(is_critical);
@@ -335,6 +348,7 @@ impl<'a> TimelineBuilder<'a> {
 
     /// Computes when each row could run first, from the ends of everything before it.
     fn compute_ready_times(&mut self) {
+        // From the root inwards: each level starts when its composite became ready.
         let mut start = self.submitted_at;
         for level in &self.levels {
             let ready = level.ready_times(start);
@@ -522,6 +536,7 @@ impl<'a> Level<'a> {
             ready[node.0 as usize] = last.unwrap_or(start);
         }
 
+        // In topological order, a node is ready at the latest end among its predecessors.
         while let Some(node) = next.pop() {
             let end = self.ends[node.0 as usize].unwrap_or(ready[node.0 as usize]);
             for (_, target) in self.section.edges(node).iter() {

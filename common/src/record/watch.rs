@@ -1,4 +1,8 @@
 //! Types for following a run: changes, progress, reasons, output.
+//!
+//! The run service returns them to clients. A [`RunChange`] is one event, and a slow client can
+//! miss some, whereas [`RunProgress`] is the current state. An [`Explanation`] says why a step has
+//! its status, and a [`LogFragment`] is a piece of its output.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -228,6 +232,7 @@ pub fn select_steps(
     for (index, step) in (0_i64..).zip(steps) {
         selected.insert(sort_key(&step, index), (index, step));
         if selected.len() > limit {
+            // Drop the least important at once, so that memory does not grow with the run.
             selected.pop_last();
             omitted += 1;
         }
@@ -242,6 +247,7 @@ fn sort_key(step: &StepProgress, index: i64) -> (u8, i64) {
     match step.status {
         NodeStatus::Failed => (0, index),
         NodeStatus::Leased => (1, index),
+        // A composite with frames, or a step between two attempts, is under way too.
         NodeStatus::Ready if step.frame_count > 0 || step.attempt > 1 => (1, index),
         NodeStatus::Cancelled => (2, index),
         NodeStatus::Succeeded | NodeStatus::Skipped => (3, -index),

@@ -1,4 +1,8 @@
 //! Series that span several attempts, because each has restored the checkpoint of the one before.
+//!
+//! Suppose that attempt 1 logs epochs 0 to 7 and dies, and attempt 2 resumes from a checkpoint at
+//! epoch 5. The series then has epochs 0 to 4 from attempt 1, and the rest from attempt 2. The
+//! values of attempt 1 from epoch 5 on were *redone*, and are left out.
 
 use std::collections::BTreeMap;
 
@@ -77,6 +81,8 @@ pub(super) fn continued_attempts<'a>(
         return continued;
     };
 
+    // Newest first, so that `redone` covers all later attempts. Fences only grow, so an attempt
+    // with one below `origin` is from before this series began.
     for attempt in earlier.iter().rev() {
         if attempt.log.is_some_and(|log| log.fence >= origin) {
             continued.push(ContinuedAttempt {

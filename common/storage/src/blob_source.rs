@@ -1,4 +1,8 @@
 //! Read access to blobs, wherever they are stored.
+//!
+//! The readers of trees, traces and large values take a [`BlobSource`], so the same code works on a
+//! local store and on one that must download a blob first. Only `open_blob` is required. The other
+//! methods are hooks with which a source batches requests, and limits memory and disk use.
 
 use std::collections::HashMap;
 use std::fs::File;

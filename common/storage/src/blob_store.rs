@@ -1,4 +1,8 @@
 //! The local blob store: one file for each blob, named by the SHA-256 of its content.
+//!
+//! A [`BlobWriter`] *stages* new blobs in a locked directory of its own, and renames them into the
+//! store when it commits. A blob's modification time says when it was last stored or *renewed*,
+//! which is what garbage collection and cache eviction go by.
 
 mod eviction;
 
@@ -70,7 +74,8 @@ impl Stamp {
         }
     }
 
-    /// Adding or removing a hard link changes `ctime`, too.
+    /// Adding or removing a hard link changes `ctime` but not the content, so `ctime` is ignored if
+    /// the link count differs.
     fn has_same_content(&self, other: &Stamp) -> bool {
         (self.inode, self.size, self.modified) == (other.inode, other.size, other.modified)
             && (self.changed == other.changed || self.links != other.links)
@@ -91,7 +96,8 @@ impl BlobStore {
                 .file_name()
                 .to_string_lossy()
                 .starts_with(STAGING_PREFIX);
-            // A live writer holds a lock on its directory.
+            // A live writer holds the lock on its directory, so a lock that we can take means that
+            // the writer is gone. A failed removal is tried again by the next `open`.
             if is_staging && lock(&entry.path()).is_ok_and(|lock| lock.is_some()) {
                 let _ = fs::remove_dir_all(entry.path());
             }
@@ -135,6 +141,8 @@ impl BlobStore {
         let Ok(file) = File::open(self.path(blob)) else {
             return false;
         };
+        // Setting the time changes the stamp. Carry the verification over to the new stamp, or the
+        // next read would hash the whole blob again.
         let was_verified = file
             .metadata()
             .is_ok_and(|metadata| self.is_verified(blob, &metadata));
@@ -434,7 +442,7 @@ impl BlobWriter<'_> {
         // The step may have run as another user, with any permissions.
         let owner = rustix::process::geteuid().as_raw();
         let mode = fs::Permissions::from_mode(metadata.mode() & 0o111 | 0o644);
-        // A coordinator's sandbox forbids the call, even if it changes nothing.
+        // Call `fchown` only if needed: a coordinator's sandbox forbids it even as a no-op.
         if metadata.uid() != owner {
             fchown(&source, Some(owner), None).map_err(to_error)?;
         }
@@ -442,7 +450,8 @@ impl BlobWriter<'_> {
         source.set_permissions(mode).map_err(to_error)?;
         let hashed = std::thread::scope(|scope| {
             if !self.store.is_cache() {
-                // The disk works during the hashing. The commit syncs again, and reports errors.
+                // Flush the file in the background while it is hashed. The result can be ignored,
+                // because the commit syncs again and reports errors.
                 drop(
                     std::thread::Builder::new()
                         .spawn_scoped(scope, || File::open(&path)?.sync_data()),
@@ -459,6 +468,7 @@ impl BlobWriter<'_> {
 
     /// Commits so that the blobs survive a power failure.
     pub fn commit_durably(self) -> Result<(), Error> {
+        // Sync the contents before the renames, so that no name can point to unwritten data.
         files::sync_all(&self.staged_paths())?;
         let store = self.store;
         self.commit()?;
@@ -501,6 +511,8 @@ impl BlobWriter<'_> {
     ) -> io::Result<fs::Metadata> {
         let file = File::open(staged)?;
         let found = Stamp::of(&file.metadata()?);
+        // An adopted file was linked, not copied. If a process that still has it open has written
+        // to it, the content no longer matches the hash.
         let adopted = self.adopted.get(&found.inode);
         if adopted.is_some_and(|stamp| (stamp.size, stamp.modified) != (found.size, found.modified))
         {
@@ -509,10 +521,12 @@ impl BlobWriter<'_> {
             ));
         }
 
+        // Retention starts now, however old an adopted file is.
         file.set_modified(SystemTime::now())?;
         fs::rename(staged, path)?;
         if is_reused {
-            // Renaming one link of a file to another leaves both.
+            // `rename` does nothing if both paths are hard links to the same file, so the staged
+            // link may still exist.
             let _ = fs::remove_file(staged);
         }
         file.metadata()

@@ -24,7 +24,8 @@ pub fn is_url(text: &str) -> bool {
     Provider::of(text).is_some()
 }
 
-/// Its thread serves the connections, while callers write what they receive.
+/// A runtime whose one worker thread serves the connections, so that the calling thread can block
+/// on writing what it receives.
 fn runtime() -> Result<Runtime, Error> {
     let built = Builder::new_multi_thread()
         .worker_threads(1)

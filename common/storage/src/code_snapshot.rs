@@ -1,4 +1,8 @@
 //! Code snapshots: the trees that record the files of a project.
+//!
+//! A snapshot is taken when a run is submitted, and unpacked into the workspaces of its steps.
+//! Unpacked files get a fixed modification time in the past. Any write replaces that time, which
+//! tells the files that a step has written from those that it was given.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -51,6 +55,7 @@ pub fn with_available_files(source: &dyn BlobSource, snapshot: Tree) -> Result<T
             if !content.is_available() {
                 content.location = FileLocation::Blob;
             }
+            // The file is opened only to find out whether its content exists.
             match ContentReader::new(source).open(content) {
                 Err(error) if error.code == Code::NotFound => continue,
                 opened => drop(opened?),

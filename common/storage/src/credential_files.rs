@@ -1,4 +1,8 @@
 //! Well-known credential files, which are uploaded with a project only if git tracks them.
+//!
+//! There are two levels of confidence. [`is_credential`] recognizes names such as `.env`, private
+//! keys and Dagmar tokens, and can keep a file out of a snapshot. [`has_password`] guesses from
+//! lines such as `password: hunter2`, and never does.
 
 use std::fs;
 use std::path::Path;
@@ -70,7 +74,8 @@ pub const SEARCHED_BYTES_MAX: u64 = 32 << 10;
 /// its directory or by its content.
 pub fn is_credential(root: &Path, relative: &Path) -> bool {
     let location = root.join(relative);
-    // A directory counts if every file in it does.
+    // A directory counts only if any file in it would, which a made-up name tests. So `.ssh/`
+    // counts, but a package named `credentials/` does not.
     let matches_by_name = has_credential_name(relative)
         && (!location.is_dir() || has_credential_name(&relative.join("file")));
     matches_by_name || read_small(&location).is_some_and(|text| is_credential_text(&text))

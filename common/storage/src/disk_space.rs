@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::display::{format_bytes, format_count};
 
-/// A file occupies whole blocks. Network file systems report their much larger unit of transfer.
+/// File sizes are rounded up to this. The block size of the file system is not used, because
+/// network file systems report their much larger unit of transfer.
 const BLOCK_BYTES: u64 = 4_096;
 
 /// The space that files are about to take.

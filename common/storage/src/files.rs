@@ -186,6 +186,7 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 }
 
 fn parent(path: &Path) -> &Path {
+    // The parent of a bare file name is the empty path, which cannot be opened.
     path.parent()
         .filter(|parent| !parent.as_os_str().is_empty())
         .unwrap_or(Path::new("."))

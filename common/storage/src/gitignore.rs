@@ -12,11 +12,13 @@ const FILE_NAME: &str = ".gitignore";
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 pub fn is_ignored_dir(directory: &Path) -> bool {
+    // A missing or unreadable `.gitignore` counts as empty, so the directory is not ignored.
     let bytes = regular_file::open(&directory.join(FILE_NAME))
         .and_then(|file| regular_file::read(file, FILE_BYTES_MAX))
         .unwrap_or_default();
     let text = String::from_utf8(bytes).unwrap_or_default();
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    // `*` must be the only rule: another one, such as `!keep.txt`, could include files again.
     text.lines().any(|line| line.trim() == "*")
         && lines.all(|line| line == "*" || line.starts_with('#'))
 }

@@ -1,4 +1,6 @@
-//! Remembers the hashes of a directory's files by their metadata, and the packs that hold them.
+//! Remembers the hashes of a directory's files by their metadata, like git's index, so that the
+//! next submission reads only the files that changed. It also remembers which pack (a blob of
+//! concatenated small files) holds each file.
 //!
 //! The file is a sequence of envelopes, each after its length. New hashes are appended while an
 //! upload runs, and the file is rewritten at its end. It is only a cache: reading stops at the first
@@ -96,6 +98,7 @@ impl KnownFiles {
             .files
             .binary_search_by_key(&stamp, |record| record.stamp)
             .ok()?;
+        // Files that were too young to be trusted all share the default stamp.
         (stamp != FileStamp::default()).then(|| self.files[index].hash)
     }
 
@@ -152,6 +155,7 @@ impl HashMemo {
         };
         let mut reader = BufReader::new(file);
         while let Some(Block { packs, files }) = Block::read(&mut reader) {
+            // Pack indices are local to a block. Shift them to index the combined list.
             let first_pack = known.packs.len() as u32;
             known.packs.extend(packs.into_iter().map(Arc::new));
             known.files.extend(files.into_iter().map(|record| {
@@ -261,6 +265,7 @@ impl Block {
     fn read(reader: &mut impl Read) -> Option<Block> {
         let mut length = [0; 4];
         reader.read_exact(&mut length).ok()?;
+        // A corrupt length must not cause a huge allocation. Opening the envelope detects it.
         let mut bytes = vec![0; u32::from_le_bytes(length).min(BLOCK_BYTES_MAX) as usize];
         reader.read_exact(&mut bytes).ok()?;
         let (_, body) = envelope::open(EnvelopeKind::HashMemo, VERSION, &bytes).ok()?;

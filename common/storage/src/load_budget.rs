@@ -1,8 +1,9 @@
 //! Bounds the memory of the listings and traces that the threads of one tenant have loaded.
 //!
-//! What is loaded carries its [`Charge`], and releases it when it is dropped. The size of a tree is
-//! known only once it is loaded, so two large loads could each hold half of the budget and wait for
-//! the rest. They therefore take turns.
+//! A tenant is the part of a worker that runs the steps of one namespace. A loaded value carries a
+//! [`Charge`], which returns its memory to the budget when it is dropped. The size of a tree is
+//! known only once it is loaded, so two large loads could each hold half of the budget and
+//! deadlock. Therefore only one thread at a time, the one with the *turn*, may grow a large load.
 
 use std::fmt;
 use std::fs::File;
@@ -75,6 +76,7 @@ impl LoadBudget {
 
         let deadline = Instant::now() + self.timeout;
         loop {
+            // Release the lock before calling `reclaim`: each charge that it drops takes the lock.
             let must_reclaim = is_full(&self.usage());
             if must_reclaim {
                 (self.reclaim)();
@@ -203,12 +205,14 @@ impl Load {
         };
 
         let total = reserved.saturating_add(bytes);
+        // This would not even fit into an unused budget, so there is no point in waiting.
         if total > budget.bytes_max {
             return Err(budget.limit_error(Code::Usage));
         }
 
         let needs_turn = total > SMALL_LOAD_BYTES_MAX;
         let mut usage = budget.wait_for(bytes, needs_turn)?;
+        // After the wait, the turn is free or already ours, perhaps through an enclosing load.
         if needs_turn && usage.large_loader.is_none() {
             usage.large_loader = Some(thread::current().id());
             self.turn = Some(Turn(budget.clone()));

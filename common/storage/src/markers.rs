@@ -1,4 +1,7 @@
 //! Markers in a directory: empty files whose names are their content, as in an object store.
+//!
+//! This is the local counterpart of `SharedStore::put_marker`. For example, the marker
+//! `checkpoints/RUN-STEP/FENCE-SEQUENCE-ROOT` commits a checkpoint, and one listing finds them all.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -32,6 +35,7 @@ impl MarkerDir {
         for entry in WalkDir::new(&directory) {
             let entry = match entry {
                 Ok(entry) => entry,
+                // A directory exists only while it has markers.
                 Err(error) if is_not_found(&error) => continue,
                 Err(error) => return Err(files::walk_error(&directory, error)),
             };
@@ -56,6 +60,7 @@ impl MarkerDir {
         let path = self.root.join(name);
         files::remove_if_exists(&path)?;
         if let Some(directory) = path.parent() {
+            // This fails, as intended, while the directory has other markers.
             let _ = fs::remove_dir(directory);
         }
         Ok(())

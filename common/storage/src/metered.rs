@@ -50,7 +50,8 @@ pub fn seal<T: MeteredRecord>(record: &T) -> Vec<u8> {
 }
 
 pub(crate) fn load<T: MeteredRecord>(source: &dyn BlobSource, blob: Digest) -> Result<T, Error> {
-    // Readers go on without an invalid blob, so no other failure may look like one.
+    // Callers such as garbage collection skip a blob that is invalid (`BadProject`). A failed read
+    // or a lack of memory needs another code, or a valid record would be skipped too.
     read(source.open_for_loading(blob)?, source).map_err(|error| match error {
         RecordError::NoMemory(error) => error,
         RecordError::Read(error) if error.kind() != io::ErrorKind::FileTooLarge => {
@@ -83,6 +84,7 @@ pub fn read<T: MeteredRecord>(file: File, source: &dyn BlobSource) -> Result<T, 
 
     let mut record: T =
         encoding::decode_metered(body, |length| meter.add(length + T::FIELD_BYTES))?;
+    // The encoded bytes are about to be dropped, so only the decoded record stays charged.
     meter.load.shrink_to(meter.used - file_bytes as usize);
     record.set_charge(meter.load.finish());
     Ok(record)

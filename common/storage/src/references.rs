@@ -2,6 +2,10 @@
 //!
 //! Garbage collection, export and transfers all follow references with this module, so that they
 //! agree on what a run needs.
+//!
+//! For example, a `dir` value refers to the listing of a tree, which refers to large files and to
+//! *packs*, blobs of concatenated small files. An export extracts the files that it needs from a
+//! partly used pack, so a store may hold a packed file as a blob of its own instead.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
@@ -385,6 +389,7 @@ impl BlobUses {
     /// The blobs and packs whose uses a store cannot satisfy.
     pub fn unsatisfied(&self, find_missing: FindMissing<'_>) -> Result<HashSet<Digest>, Error> {
         let mut missing = find_missing(&Vec::from_iter(self.whole().chain(self.packs())))?;
+        // A missing pack does no harm if each file that is used from it exists as a blob.
         let mut replaced = Vec::new();
         for (pack, members) in self.unpacked(|pack| missing.contains(&pack), find_missing)? {
             if !self.whole.contains(&pack) && find_missing(&members)?.is_empty() {

@@ -2,6 +2,10 @@
 //!
 //! An entry holds no result and keeps nothing alive. It is usable while its traces exist, and a
 //! damaged one is a cache miss.
+//!
+//! Parts of a key are known only once the step has run, so a lookup has two levels. A first entry
+//! lists [`Selector`]s: which such parts earlier attempts used. Completing the key with a
+//! selector's parts leads to the entry with the results.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
@@ -179,6 +183,8 @@ impl ResultCache {
         if let Some(salt) = self.existing_salt()? {
             return Ok(salt);
         }
+        // Check again under the lock: replacing a salt that another process has just created would
+        // invalidate its keys.
         let _lock = self.lock()?;
         if let Some(salt) = self.existing_salt()? {
             return Ok(salt);

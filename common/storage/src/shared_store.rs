@@ -1,5 +1,10 @@
 //! The object store that the hosts of a cluster share: a mounted directory, a bucket, or
 //! memory. It holds blobs by their hash, and files by name.
+//!
+//! Hosts read and write a local [`BlobStore`], and copy blobs with `upload` and `fetch`. A store
+//! may be eventually consistent or expose partial objects, so both directions verify and retry. A
+//! blob's key is `blobs/XX/HASH` below the prefix of its namespace, where `XX` is the start of the
+//! hash.
 
 mod large_blobs;
 
@@ -214,6 +219,7 @@ impl SharedStore {
     /// Checks that this host can write and read, and returns the name of the store. An unnamed
     /// store gets `new_name`; without one, the result is empty.
     pub async fn probe(&self, new_name: Option<&str>) -> Result<String, Error> {
+        // Use a client that gives up quickly. Reopening `memory:` would create an empty store.
         let store = if self.is_private() {
             self.clone()
         } else {
@@ -282,6 +288,7 @@ impl SharedStore {
     pub async fn fetch(&self, into: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         let mut writer = into.writer()?;
         let mut fetched = self.fetch_into(&mut writer, blobs).await;
+        // Without its mount, a store seems to have lost every blob. Report the real cause.
         if fetched.is_err()
             && let Err(not_mounted) = self.require_mounted().await
         {
@@ -293,6 +300,8 @@ impl SharedStore {
     }
 
     async fn fetch_into(&self, writer: &mut BlobWriter<'_>, blobs: &[Digest]) -> Result<(), Error> {
+        // Sizes are unknown until the store responds. The first pass downloads the small blobs, and
+        // sets the large ones aside for a second pass with less concurrency.
         let mut large = BTreeMap::new();
         let fetch = |blob: Digest| {
             let shared = self.clone();
@@ -438,7 +447,8 @@ impl SharedStore {
 
     /// Uploads the missing blobs. When this returns, all of them can be fetched (decision 0039).
     pub async fn upload(&self, from: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
-        // After a series of new, immediately visible blobs, the next one is probably new too.
+        // A checked upload takes three requests: HEAD, PUT, HEAD. After a series of new,
+        // immediately visible blobs, the next one is probably new too, so try a single PUT.
         let consecutive_new = AtomicUsize::new(0);
         let has_md5_tags = Provider::of(&self.url).is_some_and(Provider::has_md5_tags);
         let large_uploads = Arc::new(Semaphore::new(CONCURRENT_LARGE_BLOBS));
@@ -719,6 +729,7 @@ impl SharedStore {
         range: Range<u64>,
     ) -> Result<Option<Vec<u8>>, Error> {
         let length = range.end - range.start;
+        // An empty range is not a valid request.
         if length == 0 {
             return Ok(Some(Vec::new()));
         }
@@ -801,6 +812,7 @@ impl SharedStore {
             if let Ok(result) = timeout(HEALTH_CHECK_INTERVAL, &mut work).await {
                 return result;
             }
+            // Keep driving the work during the check.
             tokio::select! {
                 result = &mut work => return result,
                 healthy = self.health_check() => healthy?,
@@ -826,6 +838,7 @@ impl SharedStore {
         let probe = SharedStore::open_with_retry_timeout(&self.url, PROBE_RETRY_TIMEOUT)?;
         let key = self.root.clone().join(NAME_KEY);
         match timeout(HEALTH_CHECK_TIMEOUT, probe.store.head(&key)).await {
+            // "Not found" is a response too, so the store is up.
             Ok(Ok(_) | Err(StoreError::NotFound { .. })) => Ok(()),
             Ok(Err(error)) => Err(self.error("reading", &error)),
             Err(_) => Err(self.timeout_error(HEALTH_CHECK_TIMEOUT)),

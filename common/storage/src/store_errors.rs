@@ -1,4 +1,7 @@
 //! Turns object store errors into messages with a suggested fix.
+//!
+//! The error code also decides what the caller does: an upload is retried only after
+//! `Code::Unreachable`.
 
 use std::io::{self, ErrorKind};
 
@@ -53,6 +56,8 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
     let reason = cause(error);
     let error_with = |code, message: String| Error::new(code, message).with_detail(&reason);
     let provider = Provider::of(url);
+    // A wrong clock and an expired token can look like denied access, but need another fix, so they
+    // are checked first.
     if mentions(error, &CLOCK_SKEW) {
         return error_with(
             Code::Forbidden,

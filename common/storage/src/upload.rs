@@ -1,4 +1,8 @@
 //! Uploads: a client's blobs on their way into a store (decision 0056).
+//!
+//! The code that produces blobs writes to a [`BlobSink`], and need not know the destination. This
+//! module has the sink for a local store, which commits in batches so that an interrupted upload
+//! keeps most of its work, and the sink for dry runs.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,4 +1,8 @@
 //! Turns a compiled pipeline and the working tree into a submission.
+//!
+//! Steps run either *in place*, in the working tree itself, or in copies of an uploaded *code
+//! snapshot*, as on a cluster or with `--isolated`. A run in place gets a snapshot too, but only as
+//! a record of its code. Other modules of this crate add methods to `SubmissionBuilder`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -224,6 +228,8 @@ impl<'a> SubmissionBuilder<'a> {
 
     /// A submission whose steps run in the working tree, or in a snapshot of it.
     pub(crate) fn with_code(&self, mut pipeline: CompiledPipeline) -> Result<Submission, Error> {
+        // The data comes before the snapshot, which leaves out the paths that `resolve_data`
+        // records.
         let may_share_files = pipeline.has_nested_artifacts;
         self.resolve_data(&mut pipeline, DataMode::Upload)?;
         let mut submission = self.without_code(pipeline)?;
@@ -283,6 +289,7 @@ impl<'a> SubmissionBuilder<'a> {
         edit_graph(submission, |graph| {
             for env in graph.tasks.iter_mut().map(|task| &mut task.environment.env) {
                 for (name, value) in &variables {
+                    // A variable that the step sets itself takes precedence.
                     if !env.iter().any(|(existing, _)| existing == name) {
                         env.push((name.clone(), Template::escape(value)));
                     }

@@ -1,4 +1,8 @@
 //! Finds out whether a working tree has changed since its snapshot, from metadata alone.
+//!
+//! A user can edit files during an upload or a run, and then the recorded commit no longer
+//! describes what ran. The check uses ctime, which a program cannot set back as it can mtime. Only
+//! a file that changed just before the snapshot is hashed.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

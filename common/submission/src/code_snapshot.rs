@@ -151,6 +151,7 @@ impl CodeSnapshot {
             let link = root.join(&path);
             let target =
                 fs::read_link(&link).map_err(|error| Error::storage("read", &link, &error))?;
+            // On a worker, a link that leaves the project would lead to that machine's files.
             if stays_inside(&path, &target) {
                 paths.push((path, Some(target)));
             } else {
@@ -240,6 +241,8 @@ pub fn set_code(
         &snapshot,
         &outputs,
     );
+    // Git's status was read after the upload. It describes the snapshot only if no file has changed
+    // in between.
     if identity.dependable {
         let mut baseline = Baseline::new(dir, snapshot, started_at, &identity.identifier);
         let changed = baseline.take_changed_files();

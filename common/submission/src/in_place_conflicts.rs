@@ -1,4 +1,8 @@
 //! In-place runs: all steps share one directory, so steps that write the same file are serialized.
+//!
+//! If each item of a map has `put: model.pkl`, parallel items would overwrite each other's file.
+//! The map then gets `max_parallel: 1`. A name that contains the item differs for each *frame*
+//! (item or branch), and needs no limit.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -50,6 +54,7 @@ pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
 /// An artifact that several frames of a composite store.
 fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
     let composite = &graph.composites[composite];
+    // The placeholders with one value in all frames: parameters, and what other composites provide.
     let mut constants = BTreeSet::new();
     if graph.tasks.iter().any(Task::needs_binding) {
         constants.extend(

@@ -2,6 +2,9 @@
 //!
 //! Variables are read only while a pipeline that the caller has named is compiled. A record never
 //! decides which ones are read, and only the caller's own record supplies values.
+//!
+//! `pass_env` lists the variables of the submitter's shell that steps get. Their values are
+//! compiled into the graph.
 
 use dagmar_api::Notices;
 use dagmar_common::error::{Error, sanitize};

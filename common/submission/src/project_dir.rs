@@ -1,6 +1,10 @@
 //! The location of a project and of its state directory.
 //!
 //! `sdk/python/src/dagmar/authoring/project.py` finds the root by the same rule.
+//!
+//! The root is the nearest directory, from the working directory upwards, with `.dagmar`,
+//! `pyproject.toml` or `.git`. The search never ascends into a home directory, a shared one, or
+//! another user's.
 
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;

@@ -1,5 +1,8 @@
 //! The Python packages of a submission: those that its project declares, and those that its program
 //! has imported.
+//!
+//! On a cluster, the declared packages become the default environment of steps. The imported ones
+//! are only recorded, for a warning if a worker turns out to have other versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,8 @@
 //! The working tree as a change to past runs, for `reproduce --with-changes`.
+//!
+//! That command asks whether today's code gives the results of earlier runs. This module selects
+//! those runs, and compiles the current pipeline with the parameters of each. The service then adds
+//! the recorded input files.
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;

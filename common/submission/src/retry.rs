@@ -1,4 +1,8 @@
 //! Chooses the pipeline and the code of a retry: those of the working tree, or the recorded ones.
+//!
+//! The caller's own run is compiled again from the working tree, so that a fix takes effect. A run
+//! of a deployed pipeline, of another user or from another project keeps its recorded code. The
+//! service then decides which steps run again.
 
 use std::path::Path;
 
@@ -85,6 +89,8 @@ impl SubmissionBuilder<'_> {
             return Ok(RetrySource::Latest(None));
         }
 
+        // `--step` on a live run retries within the current generation, whose pipeline cannot
+        // change.
         let names_steps = options.selection.named().is_some();
         if record.status == RunStatus::Running && names_steps && !options.has_overrides() {
             return Ok(RetrySource::Recorded);

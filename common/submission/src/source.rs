@@ -1,5 +1,9 @@
 //! Collects what a pipeline is compiled with: from the caller, the environment, the project's
 //! default files, and earlier runs.
+//!
+//! The result is a `PipelineSource` for the compiler. The `*_like` methods fill in what the caller
+//! has left open from an earlier run. They take file names only from the caller's own record; see
+//! `record_trust`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,7 @@
 //! Finds the `uv.lock` of a directory by the rules of uv.
+//!
+//! The nearest `pyproject.toml` marks the project. If the next one above it lists that project in
+//! `[tool.uv.workspace]`, the lockfile is there instead: `../../uv.lock` for `packages/train`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,6 +31,7 @@ fn nearest_project(directory: &Path) -> Option<&Path> {
 
 /// The root of the workspace that has a project as a member.
 fn enclosing_workspace(project: &Path) -> Option<&Path> {
+    // A workspace root has its own lockfile, whatever is above it.
     if workspace_settings(project).is_some() {
         return None;
     }

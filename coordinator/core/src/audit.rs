@@ -1,4 +1,7 @@
 //! The newest records of the audit log, which stay in the state until the store has them.
+//!
+//! `apply` appends records to this backlog. The leader copies them to the store, and then proposes
+//! `AuditStored` to remove them, so a failover can repeat a record but cannot lose one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -98,6 +101,7 @@ impl AuditBacklog {
     }
 
     pub(crate) fn push(&mut self, record: AuditRecord, capacity: u32) {
+        // Anyone can cause refusals, so beyond the capacity they are folded into a single record.
         if record.outcome == AuditOutcome::Succeeded || self.records.len() < capacity as usize {
             self.records.push_back(Arc::new(record));
         } else if let Some(overflow) = &mut self.overflow {

@@ -1,4 +1,9 @@
 //! The commands of the log. Nothing else changes the state.
+//!
+//! Services and the leader propose commands, and every replica applies them. The state may change
+//! in between, so many carry a token by which `apply` recognises a duplicate or an outdated
+//! command: a request id, a *fence* (the number of a lease), a worker's session, or a *ticket* (the
+//! number of a request to the leader).
 
 use std::sync::Arc;
 

@@ -1,4 +1,9 @@
 //! The coordinator's state machine: the replicated state, its commands, and their effects.
+//!
+//! `State::apply` takes a batch of commands from the Raft log, and returns replies and effects. It
+//! has no clock and does no I/O, so every replica computes the same result. To follow a run, read
+//! `apply` (commands), `rules` (which step is ready), `placement` (which worker gets it) and
+//! `leader` (the messages to workers), in that order.
 
 pub mod alerts;
 mod apply;

@@ -3,6 +3,8 @@
 //! Both determine which leases are granted, and an outcome in the log refers only to its lease.
 //! Replaying a log with other rules would grant other leases and rerun finished steps. So every
 //! leader writes its rule set into the log with `LeaderUp`, and replay uses that one.
+//!
+//! The *level* is the version number of the behaviour of `apply`.
 
 use dagmar_common::limits;
 use dagmar_common::rule_level::{self, LEVEL, LEVEL_MIN, RETIRED_LEVEL, TEST_LEVEL};

@@ -1,4 +1,7 @@
 //! The child process: it puts the limits of each job on itself, and runs the job.
+//!
+//! The coordinator starts its own executable with a special argument, and a socket as stdin. A job
+//! that exceeds its rlimit on memory or CPU time kills this process rather than the daemon.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
@@ -29,7 +32,8 @@ pub fn dispatch() -> Option<ExitCode> {
     if std::env::args_os().nth(1)? != ARGUMENT {
         return None;
     }
-    // Not a thread, for which the allocator would reserve address space that escapes the limit.
+    // Get a large stack without starting a thread. The allocator would reserve address space for a
+    // thread in advance, which jobs could then fill without reaching the memory limit.
     let served = stacker::grow(CONDITION_STACK_BYTES, serve);
     Some(if served.is_ok() {
         ExitCode::SUCCESS
@@ -93,6 +97,7 @@ fn apply_limits(limits: Limits, idle_bytes: u64) -> io::Result<()> {
 }
 
 fn set_soft_limit(resource: Resource, wanted: u64) -> io::Result<()> {
+    // Leave the hard limit alone: once lowered, it could not be raised for the next job.
     let maximum = getrlimit(resource).maximum;
     let current = Some(maximum.map_or(wanted, |maximum| maximum.min(wanted)));
     Ok(setrlimit(resource, Rlimit { current, maximum })?)

@@ -1,4 +1,8 @@
 //! All work whose cost a submitter, a viewer or a step controls, and that accounting cannot bound.
+//!
+//! Each job is a serialisable input with a `run` method. The daemon passes it to `Evaluator::run`,
+//! and `run` executes in a child process with limits. A new job also needs a `JobKind`, and an arm
+//! in `child::serve`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

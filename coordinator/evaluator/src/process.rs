@@ -1,4 +1,8 @@
 //! A child process, as the daemon sees it.
+//!
+//! The daemon sends a job, serves the child's requests for blobs, and reads the result. A child
+//! that runs out of memory or CPU time cannot report that, so its exit signal tells which limit it
+//! was.
 
 use std::fmt::Display;
 use std::io::{self, BufReader, BufWriter, Write};
@@ -105,6 +109,7 @@ impl Process {
         limits: Limits,
         blobs: &dyn BlobSource,
     ) -> Result<J::Output, Failure> {
+        // An early return leaves the child in the middle of a job, so it must not be reused.
         self.is_between_jobs = false;
         self.send(job, limits)
             .map_err(|error| self.cause_of(&error))?;
@@ -126,6 +131,8 @@ impl Process {
                     return Err(Failure::Exceeded(Limit::Result));
                 }
                 Message::Failed(error) => {
+                    // An internal error may be a caught panic, after which the child is not
+                    // trusted.
                     self.is_between_jobs = error.code != Code::Internal;
                     return Err(error.into());
                 }

@@ -75,6 +75,7 @@ pub fn send_file(socket: &UnixStream, file: &File) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
+    // A stream socket passes a descriptor only together with at least one byte of data.
     retry_on_intr(|| {
         sendmsg(
             socket,

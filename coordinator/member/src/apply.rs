@@ -1,4 +1,8 @@
 //! Applies committed entries and installed snapshots to the state, and dispatches their effects.
+//!
+//! Applying and dispatching are separate steps. Between them the caller gets
+//! `MemberOutput::Applied`, and can inspect the state as the entry left it before any client or
+//! worker is told.
 
 use dagmar_common::ids::LogIndex;
 use dagmar_common::time::BootTime;
@@ -44,6 +48,7 @@ impl<T, L> Member<T, L> {
                 let batch = match self.read_batch(index, &bytes) {
                     Ok(batch) => batch,
                     Err(reason) => {
+                        // Skipping the entry would make this replica diverge from the others.
                         self.halt(reason);
                         return true;
                     }
@@ -134,6 +139,8 @@ impl<T, L> Member<T, L> {
             leadership.on_applied(index, &self.applied.effects, &self.state);
         }
         self.route_session_outputs();
+        // Entries of earlier leaders are covered by `LeaderUp`, which repeats what is still
+        // pending.
         if is_own {
             for effect in &self.applied.effects {
                 match effect {

@@ -1,4 +1,8 @@
 //! Leader-only state: worker sessions, log time, and the batching of entries.
+//!
+//! A `Leadership` lasts for one Raft term. *Log time* is the state machine's only clock for
+//! durations. It advances only through the timestamps of entries, so the leader proposes an entry
+//! when a deadline is due even if it has no commands.
 
 use dagmar_common::ids::{LogIndex, Session, StreamNo, Term};
 use dagmar_common::lease::{FromWorker, Sequenced};
@@ -180,6 +184,8 @@ impl Leadership {
             mut commands,
             mut tickets,
         } = queue.take_batch();
+        // Without commands, an entry is needed only to continue pending work, to fire a timer, or
+        // to record the progress of log time towards one.
         if commands.is_empty() {
             let deadline = state.next_deadline();
             let is_checkpoint_recent = now.boot < self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL;

@@ -76,6 +76,7 @@ impl LogCompaction {
 
     /// Starts a snapshot if one is due.
     pub fn start_if_due(&mut self) -> bool {
+        // A large state waits for an equally large log, which amortises the cost of snapshots.
         let is_due = self.log_bytes >= self.policy.log_bytes_min.max(self.last_snapshot_bytes);
         if self.is_saving || (!is_due && !self.is_forced) {
             return false;

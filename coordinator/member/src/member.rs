@@ -1,4 +1,8 @@
 //! The member's data, and the inputs that it accepts.
+//!
+//! A member is one coordinator of the Raft group. Its *shell*, the daemon or the simulator, passes
+//! in events through these methods, and then calls `next_output` until that returns `None`. A
+//! *ticket* is an opaque value of the shell, which comes back with the reply to its request.
 
 use std::collections::VecDeque;
 

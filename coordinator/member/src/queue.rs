@@ -1,4 +1,7 @@
 //! The queue of commands to propose; all that arrive during one write form the next entry.
+//!
+//! Chunks of large uploads have a queue of their own, so that they cannot hold up outcomes. A
+//! *ticket* identifies the client that waits for a command's reply.
 
 use std::collections::VecDeque;
 
@@ -86,6 +89,7 @@ impl<T> ProposalQueue<T> {
         let mut bytes = 0;
         while let Some(proposal) = self.waiting.front() {
             bytes += proposal.command.estimated_size();
+            // The first command is taken whatever its size, or it would block the queue forever.
             if bytes > ENTRY_BYTES_MAX && !batch.commands.is_empty() && !proposal.is_attached() {
                 return batch;
             }

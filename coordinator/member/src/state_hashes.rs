@@ -1,4 +1,7 @@
 //! Rolling hashes of the results of applied entries. Members compare them to detect divergence.
+//!
+//! The hash restarts at fixed log indexes, so members that started from different snapshots still
+//! have whole blocks in common.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,8 @@
 //! The order in which a member does its work.
+//!
+//! The *shell* (the daemon or the simulator) calls `next_output` in a loop. `step` is a list of
+//! priorities: after any step has done something, it starts again from the top. So committed
+//! entries are applied and answered before new ones are proposed.
 
 use dagmar_common::ids::StreamNo;
 use dagmar_common::time::Now;
@@ -96,6 +100,7 @@ impl<T, L> Member<T, L> {
 
     /// Rejects all queued commands if another replica leads.
     fn refuse_if_follower(&mut self) -> bool {
+        // While no leader is known, commands stay queued: this replica may win the election.
         let has_other_leader =
             matches!(self.role_state.role, RaftRole::Follower { leader: Some(_) });
         if !has_other_leader || self.queue.is_empty() {
@@ -336,10 +341,12 @@ impl<T, L> Member<T, L> {
             return;
         }
         let is_leader = role_state.role == RaftRole::Leader;
+        // On winning, Raft has appended the term's empty entry, so that is the last one.
         let first_index = self.replica.status().last;
         self.leadership =
             is_leader.then(|| Leadership::new(role_state.term, first_index, self.lost_after));
         if let Some(leadership) = &mut self.leadership {
+            // These were queued before there was a leadership to track them.
             for command in self.queue.commands() {
                 leadership.track_proposal(command);
             }

@@ -14,6 +14,7 @@ impl Jitter {
 
     /// Draws the ticks until an election, in `[ELECTION_TICKS, 2 * ELECTION_TICKS)`.
     pub(crate) fn draw(&mut self) -> usize {
+        // SplitMix64.
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.state;
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

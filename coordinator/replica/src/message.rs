@@ -96,6 +96,7 @@ fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'stati
         return Some("forwarded proposal");
     }
 
+    // raft-rs forwards a follower's read without a term. Every other message has one.
     let is_read_index = kind == MessageType::MsgReadIndex;
     if message.term > TERM_MAX || (message.term == 0) != is_read_index {
         return Some("invalid term");

@@ -1,5 +1,8 @@
 //! Linearizable reads (ReadIndex). Each has a unique context and is released once its index is
 //! applied.
+//!
+//! A read writes nothing to the log. The leader notes its commit index and confirms with a quorum
+//! that it still leads. The *context* is an opaque tag that raft-rs returns with the confirmation.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
 //! Handles raft's `Ready` in the only safe order.
+//!
+//! A `Ready` is a batch of work from raft-rs: entries to write, messages to send and entries to
+//! apply. Writes are asynchronous here, so the danger is sending a vote or an acknowledgement
+//! before the write behind it is durable. A crash would then break that promise.
 
 use bytes::Bytes;
 use dagmar_common::ids::{LogIndex, ReplicaId, Term};
@@ -60,6 +64,7 @@ impl Replica {
     /// Returns the next work; None when there is none.
     pub fn ready(&mut self) -> Option<ReplicaWork> {
         let mut work = ReplicaWork::default();
+        // A `Ready` may only add to the next write, and leave nothing for the caller yet.
         while work.is_empty() && self.node.has_ready() {
             self.handle_ready(&mut work);
         }

@@ -1,4 +1,7 @@
 //! The inputs of one replica: ticks, messages, proposals, reads, and finished writes.
+//!
+//! `Replica` wraps the `RawNode` of raft-rs for `dagmar-member`, and keeps from it the inputs that
+//! it would mishandle. Inputs only change memory; the resulting work comes out of `Replica::ready`.
 
 use std::mem;
 
@@ -114,6 +117,7 @@ impl Replica {
             return;
         }
         self.node.tick();
+        // The election timer has fired. Draw again, or two candidates could collide every time.
         if !self.is_leader() && self.node.raft.election_elapsed == 0 {
             self.election_ticks = self.jitter.draw();
         }
@@ -352,6 +356,7 @@ impl Replica {
                     .get(learner.0)
                     .map_or(0, |progress| progress.matched);
                 let entries = raft.raft_log.last_index().saturating_sub(matched);
+                // In a short log, a learner that has never answered would pass the test for lag.
                 if matched == 0 || entries > PROMOTION_LAG_MAX {
                     return Err(MembershipChangeError::LearnerLagging { learner, entries });
                 }
@@ -424,6 +429,7 @@ impl Replica {
             self.reads.drop_unconfirmed();
             self.election_ticks = self.jitter.draw();
         }
+        // raft-rs redraws the timeout from its own random source on every reset, so overwrite it.
         self.node
             .raft
             .set_randomized_election_timeout(self.election_ticks);

@@ -2,6 +2,10 @@
 //!
 //! In a project it is a directory, which is staged, synced, verified, then renamed into place. On a
 //! cluster the same files are packed into a history segment.
+//!
+//! Each generation of a run (the first execution, and one more for each retry) has its own archive,
+//! `runs/RUN/GENERATION/`. Its `segments/` hold the records of the steps, and its `logs/` what the
+//! steps printed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -94,6 +98,8 @@ pub fn copy_into(history: &ArchiveDirectory, archive: &Archive) -> Result<Archiv
     })
 }
 
+/// Creates the directory of a generation atomically. `fill` produces the files in a staging
+/// directory.
 fn install(
     history: &ArchiveDirectory,
     run: &RunId,
@@ -112,6 +118,7 @@ fn install(
     }
 
     let staging = run_directory.join(format!(".{generation}.new"));
+    // An earlier writer may have crashed and left a partial archive here.
     if staging.exists() {
         fs::remove_dir_all(&staging).map_err(|e| Error::storage("remove", &staging, &e))?;
     }
@@ -132,6 +139,7 @@ fn install(
     })?;
     files::sync_all(&written)?;
 
+    // Read the archive back before publishing it: it is about to become the only copy of the run.
     Archive::open_verified(&staging)?;
     fs::rename(&staging, &target).map_err(|error| Error::storage("create", &target, &error))?;
     files::sync_all(&[run_directory, history.runs_dir()])?;

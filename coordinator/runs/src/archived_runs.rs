@@ -1,4 +1,7 @@
 //! Ended runs, serving the queries of a live run from their archives.
+//!
+//! `ArchivedRuns` implements `RunAccess`, so an operation need not know whether its run has ended.
+//! Queries scan the archived run log, and commands such as cancel and pause are refused.
 
 use std::sync::Arc;
 
@@ -19,10 +22,10 @@ use dagmar_common::record::{
 use dagmar_proto::v1;
 
 use super::archive::Archive;
-use crate::catch_up::missed_changes;
 use crate::explain;
 use crate::logs::{LogReader, stream_stored};
 use crate::steps::scan;
+use crate::watch_replay::missed_changes;
 
 /// An archive with the interface of a live run.
 pub struct ArchivedRuns {
@@ -73,6 +76,8 @@ impl RunAccess for ArchivedRuns {
     }
 
     fn progress(&self, _run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
+        // Progress has one row for each top-level step. The run log lists a composite before its
+        // contents, so a nested entry such as `each.3.fit` counts towards the last row.
         let mut steps: Vec<StepProgress> = Vec::new();
         for entry in self.archive.entries() {
             match entry? {

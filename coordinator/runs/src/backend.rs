@@ -1,4 +1,8 @@
 //! What differs between the runs of a cluster and those of a directory.
+//!
+//! The coordinator implements `RunBackend` for a cluster, and the `standalone` crate for a project
+//! directory. A run is *live* until it has been archived, and *interrupted* if the process that
+//! executed it has died before that.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,8 @@
 //! The blobs that a run references: artifacts, data in parameters, code snapshots and large values.
+//!
+//! The `follow_*` functions feed a `References` walker, which also finds the blobs behind directory
+//! listings and large values. Garbage collection and downloads share them, and so agree on what
+//! belongs to a run. A *pack* is one blob that holds many small files.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -134,7 +138,8 @@ pub fn download(
         return Ok(());
     }
 
-    // The origin may have the files of a pack as blobs of their own.
+    // At least one pack is missing at the origin, which may have its files as separate blobs
+    // instead. Fetch the packs that exist, and then the remaining files individually.
     for pack in packs {
         fetch_if_present(&[pack])?;
     }

@@ -1,5 +1,9 @@
 //! The code snapshots of a run. After a retry or a resume with changed code it has several, because
 //! kept steps ran with the earlier ones.
+//!
+//! A snapshot is the stored tree of the project's files. The run's context lists each replaced
+//! snapshot with the time until which it applied, so the start time of an attempt tells which code
+//! it ran. To *pin* a step is to give it a snapshot other than the run's default.
 
 use std::sync::Arc;
 

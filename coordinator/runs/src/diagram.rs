@@ -63,6 +63,7 @@ fn cached_layout(run: &RunScan<'_>, folded: HashSet<String>) -> Result<Arc<Diagr
         graph: graph::encode(run.graph),
         folded,
     };
+    // A transient error says nothing about this graph, so it must not be cached.
     let diagram = match evaluator.run(&job, &NoBlobs) {
         Err(error) if error.code.is_transient() => return Err(error),
         result => result.map(Arc::new),
@@ -79,6 +80,8 @@ fn cached_layout(run: &RunScan<'_>, folded: HashSet<String>) -> Result<Arc<Diagr
 }
 
 fn node(shape: &Shape, state: &ShapeState) -> v1::DiagramNode {
+    // A shape inside a map, such as `each.*.fit`, stands for all items. Its `path` must name one
+    // real step: the first that failed, or else the map.
     let outermost_map = shape.path.split_once(".*.").map(|(map, _)| map);
     let path = outermost_map.map(|map| state.first_failed.as_deref().unwrap_or(map));
     v1::DiagramNode {

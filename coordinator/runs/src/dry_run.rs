@@ -1,4 +1,8 @@
 //! `run --dry-run`: which steps of a submission would run, why, and on which workers.
+//!
+//! The plan starts from the results that could be reused, from the cache or from the run given with
+//! `--use-cached`. Steps whose conditions are false are then marked as skipped. On a cluster, each
+//! step also gets the workers that meet its requirements.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -116,7 +120,7 @@ fn plan_from_cache(
     let has_cache = graph.tasks.iter().any(|task| task.cache.is_some());
     let (mut forecast, obstacle) = match backend.working_tree() {
         Some(tree) if has_cache => (tree.forecast_cache(submission, graph), UNKNOWN_LOCALLY),
-        // The variables and the files of a worker decide.
+        // On a cluster, a hit depends on the worker's variables and files, which are unknown here.
         _ => (CacheForecast::new(), UNKNOWN_ON_CLUSTER),
     };
 
@@ -205,6 +209,7 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
     }
 
     let mut skipped = BTreeMap::new();
+    // A skip spreads to the steps that need the skipped one, and to the steps inside it.
     while let Some((number, node, reason)) = pending.pop() {
         let section = graph.section(number);
         let path = graph.path(number, node, &[]);
@@ -214,6 +219,7 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
 
         let name = section.name(node);
         for (kind, next) in section.edges(node).iter() {
+            // A finalizer, or a step whose condition looks at other steps, may run anyway.
             let is_independent = graph.condition(number, next).is_some_and(depends_on_states);
             if kind == EdgeKind::Needs && !is_independent {
                 pending.push((number, next, format!("depends on {name}")));

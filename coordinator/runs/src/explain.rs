@@ -75,7 +75,8 @@ fn is_marked(node: &NodeRecord) -> bool {
 }
 
 fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
-    // An attempt that was lost with its worker has the number of the next one.
+    // Use the last number, not the length of the list: an attempt that was lost with its worker
+    // shares its number with the next one.
     let attempts = node.attempts.last().map_or(0, |last| last.number);
     let message = match node.status {
         NodeStatus::Succeeded if is_marked(node) => node.reason.to_string(),

@@ -1,4 +1,7 @@
 //! The failed steps of a run, the most relevant first.
+//!
+//! Failures that the pipeline does not handle come before handled ones, and earlier before later
+//! ones. The run log is scanned once, and only one page of failures is kept in memory.
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, StepKind};
@@ -80,7 +83,7 @@ fn describe(failure: ListedFailure, graph: &Graph, index: &StepIndex<'_>) -> v1:
         _ => String::new(),
     };
 
-    // Parameters can be large.
+    // Leave out the parameters of the attempt, which can be large.
     let attempt = node.attempts.pop().map(|attempt| AttemptRecord {
         parameters: Vec::new(),
         ..attempt

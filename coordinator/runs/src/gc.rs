@@ -1,4 +1,8 @@
 //! Garbage collection of the blobs that nothing references: mark and sweep, with a grace period.
+//!
+//! The candidates are the blobs that have not been used since a cutoff time. Marking drops those
+//! that a live run, an archive or another root of the backend references. Runs can be submitted
+//! meanwhile, so the sweep checks the time of last use again, while it blocks submissions.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashSet};
@@ -44,6 +48,8 @@ pub(crate) fn collect(
     // was used since the oldest live run was submitted must stay. Reusing a pack of another run
     // counts as a use.
     let needed_since = minus(now, span(&grace)).min(oldest_live_submission(&runs).unwrap_or(now));
+    // A blob is not uploaded to a shared store again on every use, so its time there can lag by up
+    // to `REUPLOAD_AFTER`.
     let extra_grace = if backend.has_shared_store() && needed_since < now {
         Span::from(REUPLOAD_AFTER)
     } else {
@@ -54,7 +60,7 @@ pub(crate) fn collect(
     let old = backend.blobs_older_than(clock::system(cutoff))?;
     let mut garbage = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
 
-    // The files of failed attempts stay, too.
+    // Also keep the trees that no run log references, such as the files of failed attempts.
     if !garbage.is_empty() {
         let mut mark = |used: BlobUse| {
             for blob in used.candidates() {

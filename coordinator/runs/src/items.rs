@@ -1,4 +1,8 @@
 //! The items, branches or iterations of a composite as a table of their arguments and metrics.
+//!
+//! A composite is a step that contains others, such as a map or a loop, and a *frame* is one
+//! execution of its body, such as `each.3`. Each frame becomes a row. The run log is scanned once,
+//! and only the rows that can be on or before the requested page stay in memory.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,6 +59,8 @@ pub fn list(
         logs_read: 0,
     };
 
+    // The entries of a composite are contiguous, so stop after the last one. Before them, only the
+    // enclosing frames matter: the items of outer maps are arguments too.
     let mut has_entered = false;
     for entry in entries {
         let entry = entry?;
@@ -146,7 +152,8 @@ impl ItemCollector<'_> {
         let logs = (self.logs_read <= LOGS_READ_MAX).then_some(self.logs);
         item.add_task(node, logs);
 
-        // The items of an inner map say nothing about this one.
+        // Ignore the arguments of steps in a nested map or loop, such as `each.3.folds.0.fit`. They
+        // vary within this item.
         let mut inner_keys = node.path[item.frame.path.len()..].split('.').step_by(2);
         if !inner_keys.any(|key| key.parse::<u32>().is_ok()) {
             let task = self.graph.task(task);
@@ -195,7 +202,8 @@ impl Item {
         self.last_step = Some(node.path.clone());
         self.step_count += 1;
 
-        // A failed step explains the failure of the composite around it.
+        // Keep the first failure, unless this step is nested in it: the innermost step has the real
+        // error.
         if node.status == NodeStatus::Failed
             && self.frame.status != NodeStatus::Succeeded
             && self
@@ -294,7 +302,7 @@ impl<'a> Column<'a> {
     }
 }
 
-/// The variants keep their order in both directions.
+/// A descending sort reverses only keys of the same variant, so missing values always come last.
 #[derive(Debug, PartialEq, PartialOrd)]
 enum SortKey {
     /// Never NaN.
@@ -388,6 +396,7 @@ impl<'a> Table<'a> {
             self.matching_count += 1;
             self.rows
                 .push((self.column.key(&item, self.item_count), item));
+            // Let twice the needed rows accumulate, to bound memory without sorting for each item.
             if self.rows.len() / 2 >= self.end {
                 self.sort_and_truncate();
             }
@@ -403,6 +412,7 @@ impl<'a> Table<'a> {
 
     fn finish(mut self) -> v1::ListItemsResponse {
         self.sort_and_truncate();
+        // An argument that is the same for all items gets no column, unless there is only one item.
         let is_single = self.item_count == 1;
         let varying = self
             .arguments

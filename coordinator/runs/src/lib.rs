@@ -1,4 +1,11 @@
 //! Archives of ended runs, and every operation on runs. No terminal, no transport.
+//!
+//! Start at `Runs`, which implements `RunService` with a module for each operation. It is generic
+//! over a `RunBackend`, so a cluster and a project directory share all of this code.
+//!
+//! Most operations read the *run log*: the record of a run, with an entry for each step and each
+//! *frame* (one item of a map, branch or iteration). Entries are named by *dot paths* such as
+//! `each.3.fit`, which users see as `each[3].fit`. Each retry adds a *generation* to a run.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -7,7 +14,6 @@ mod archived_runs;
 mod backend;
 pub mod blobs;
 pub mod catalog;
-pub mod catch_up;
 pub mod code_snapshots;
 pub mod data_parameters;
 pub mod diagram;
@@ -44,6 +50,7 @@ pub mod steps;
 #[cfg(test)]
 mod testing;
 mod use_cached;
+pub mod watch_replay;
 mod working_tree;
 
 pub use archived_runs::ArchivedRuns;

@@ -1,4 +1,7 @@
 //! Submitting, resuming and cancelling runs.
+//!
+//! A *paused* run still has an engine, and only needs a command. An *interrupted* run has lost the
+//! process that executed it, so resuming or cancelling it starts by recovering the run.
 
 use dagmar_api::{Cancellation, ResultReuse, StartMode, StartedRun, SubmitRequest};
 use dagmar_common::error::{Code, Error};
@@ -11,7 +14,8 @@ use dagmar_coordinator_core::retry::encode_step_records;
 
 use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, use_cached};
 
-/// Each generation takes one of the 65,536 epochs of fences, which a whole cluster shares.
+/// Limits the generation that a client can claim for a transferred run. Each generation takes one
+/// of the 65,536 epochs of fencing tokens, which a whole cluster shares.
 const TRANSFERRED_GENERATION_MAX: u32 = 10_000;
 
 pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<StartedRun, Error> {
@@ -84,6 +88,7 @@ pub fn resume(
                 "dagmar why {run}    shows what the run is waiting for"
             )));
         }
+        // `None` lifts the pause.
         access.pause(run, request, None)
     })?;
     Ok(StartedRun::detached(run.clone()))
@@ -106,6 +111,7 @@ pub fn cancel(
         return backend.with_run(run, |access| access.cancel(run, request, reason));
     };
 
+    // The engine now runs in this process, so stay until the run has ended and is archived.
     let changes = foreground.changes();
     let interrupts = foreground.interrupts();
     loop {

@@ -1,4 +1,8 @@
 //! Stored task output as a stream of chunks, with an end marker that reports missing output.
+//!
+//! This serves `dagmar logs`. The run log has only the location of each attempt's output, and a
+//! `LogReader` fetches the bytes. Metrics are a third stream in the same log, beside stdout and
+//! stderr.
 
 use std::sync::Arc;
 
@@ -187,6 +191,7 @@ pub fn send_attempt(
     let mut is_connected = true;
     let mut omitted = 0;
     logs.read(&location, &mut |text| {
+        // Metrics are not output, so they do not count towards the offset `from`.
         if text.stream == LogStream::Metrics {
             is_connected = if query.include_metrics {
                 send(fragment(path, attempt, text.to_vec()))
@@ -204,6 +209,7 @@ pub fn send_attempt(
     })?;
     let is_truncated = attempt.status == AttemptStatus::Lost || location.is_truncated();
     let end = LogEnd {
+        // Gaps within the output are reported by their fragments, and must not count twice.
         dropped_bytes: location.dropped_bytes.saturating_sub(omitted),
         is_truncated,
     };

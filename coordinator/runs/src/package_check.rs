@@ -1,6 +1,8 @@
 //! Compares the files from which the virtual environment of a step is built.
 //!
-//! The worker reads them before the step starts, so they are in no trace.
+//! These are requirements files, `uv.lock`, or the PEP 723 header of a script. The worker reads
+//! them before the step starts, so they are in no trace. Retry and reproduce need this separate
+//! check to notice that a step would get other packages.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -124,6 +126,7 @@ impl<'a> PackageCheck<'a> {
             [None, Some(_)] => return Ok(Some(FileChange::Added)),
             [Some(_), None] => return Ok(Some(FileChange::Removed)),
             [Some(old), Some(new)] if old.hash == new.hash => false,
+            // Only the header of a script declares packages; edits to its code do not count here.
             [Some(old), Some(new)] if package_files::is_script(file) => {
                 self.header_hash(old)? != self.header_hash(new)?
             }

@@ -28,6 +28,8 @@ pub fn page(
     // archived.
     let live_ids: HashSet<RunId> = live.iter().map(|run| run.run_id.clone()).collect();
     ended.runs.retain(|run| !live_ids.contains(&run.run_id));
+    // Keep the live runs in the range that the scan has covered. An older one must wait for a later
+    // page, or the token would skip the ended runs in between.
     live.retain(|run| {
         let key = SortKey::of(run);
         query.matches(run)

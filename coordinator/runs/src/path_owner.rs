@@ -1,4 +1,8 @@
 //! Attributes a traced path to the project, a Python package, Python itself or the system.
+//!
+//! One `import numpy` puts hundreds of files into a trace. Diff and lineage use this module to
+//! report them as one package. It looks only at the path, such as
+//! `…/site-packages/numpy/version.py`; traces record project files by relative paths.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,8 @@
 //! Compares the Python that defined a pipeline with the Python that its workers happen to have.
+//!
+//! A step that declares no environment runs with whatever its worker has installed. The submitter
+//! records the versions that it imported, so that the client can warn, for example, that the
+//! pipeline was written with pandas 2.2 and ran with 1.5.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +31,8 @@ pub fn warning(service: &dyn RunService, run: &RunId) -> Result<Vec<String>, Err
     let Some(client) = &run_log.record.context.client_python else {
         return Ok(Vec::new());
     };
-    // A worker needs no Jupyter or pytest, and their imports cannot be told from the pipeline's.
+    // If the pipeline was submitted from Jupyter or pytest, the list includes their imports, which
+    // no worker needs. Missing packages are then worth a warning only if the run failed.
     let lists_missing = !client.includes_tools || run_log.record.status == RunStatus::Failed;
 
     let graph = run_log.decode_graph()?;

@@ -83,6 +83,7 @@ pub(crate) fn given_values(
     step: &NodeRecord,
 ) -> BTreeMap<Arc<str>, GivenValue> {
     let task = graph.task_at(&step.path);
+    // A task without `with` is given all parameters of the run.
     let sees_all = task.is_none_or(|task| task.arguments.is_none());
     let initial: &[(Arc<str>, Value)] = if sees_all {
         &record.initial_parameters

@@ -1,4 +1,8 @@
 //! Removal of ended runs, with their output and the blobs that no other run references.
+//!
+//! This is `dagmar rm`. Runs are named, or selected by a retention policy. Their *footprint*, which
+//! is everything that they have stored, gives the candidates for deletion. The archives go last, so
+//! that an interrupted removal can be repeated.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -56,7 +60,7 @@ pub(crate) fn remove(
     let mut footprint = RunFootprint::default();
     for run in &runs {
         match add_footprint(backend, &*history, &unlogged, run, &mut footprint) {
-            // Otherwise a damaged run could never be removed.
+            // Only warn, or a damaged run could never be removed.
             Err(error) if matches!(error.code, Code::Damaged | Code::Newer | Code::Storage) => {
                 response
                     .warnings
@@ -70,7 +74,7 @@ pub(crate) fn remove(
     let mut deleted = Vec::new();
     match delete_blobs_of(backend, &runs, footprint.blobs.clone(), &mut deleted) {
         Ok(retained) => response.retained_blob_count = retained as u64,
-        // Garbage collection deletes them later.
+        // Remove the runs anyway. Garbage collection deletes their blobs later.
         Err(error) => response
             .warnings
             .push(format!("cannot delete the files of these runs: {error}")),
@@ -126,6 +130,8 @@ fn delete_blobs_of(
         }
 
         candidates = unreferenced(backend, candidates, removed)?;
+        // Submissions were not blocked during the scan. A run that has arrived since may reference
+        // a candidate, so scan again if their count has changed.
         let mut is_stale = false;
         for batch in Vec::from_iter(candidates.clone()).chunks(BATCH_BLOBS) {
             backend.block_submissions(&mut |count| {
@@ -172,6 +178,7 @@ fn select(
         match_file_names: true,
         ..ListRunsQuery::default()
     };
+    // Runs that have ended but are not archived yet are missing from the index.
     let mut ending = live;
     ending.retain(|run| matches(policy, run));
     let mut newest_first = Vec::from_iter(ending.iter().map(Candidate::of));
@@ -202,6 +209,7 @@ fn select(
         .map(|count| usize::try_from(count).unwrap_or(usize::MAX));
     let before = policy.ended_before.as_ref().map(wall_time);
     let is_old = |run: &Candidate| before.is_none_or(|at| run.ended_at.is_some_and(|e| e < at));
+    // A run stays if any rule of the policy keeps it.
     let selected = newest_first
         .into_iter()
         .skip(fitting.max(keep).unwrap_or(0))

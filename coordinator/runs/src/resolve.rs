@@ -41,6 +41,8 @@ fn candidates(backend: &impl RunBackend, reference: &str) -> Result<Vec<RunSumma
         if !matching.is_empty() {
             return Ok(matching);
         }
+        // No id has this prefix. Take the newest runs, for `@latest`, `@failed` or a spelling
+        // suggestion.
         let statuses = if reference == "@failed" {
             vec![RunStatus::Failed]
         } else {

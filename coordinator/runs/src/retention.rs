@@ -1,4 +1,7 @@
 //! What removal and garbage collection need from a backend.
+//!
+//! The `remove` and `gc` modules decide what to delete, and a `Retention` does it. A removal calls
+//! `prepare_deletion`, `begin_removal`, `delete_unused` and `finish_removal`, in that order.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::SystemTime;

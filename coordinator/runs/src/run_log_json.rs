@@ -1,4 +1,7 @@
 //! The run log as a stream of JSON text.
+//!
+//! The document can be too large for memory, so a thread writes it into a bounded channel, and
+//! waits whenever the client is slow.
 
 use std::io::{self, Write};
 
@@ -92,6 +95,7 @@ fn write(
     let mut writer = RunLogWriter::begin(out, header, &lister)
         .map_err(to_error)?
         .with_environments(&read_environment);
+    // Series of metrics are in the logs of the steps. Read those only once a step needs them.
     let mut series = None;
     for entry in run_log.entries {
         filter.apply(entry?, &mut |mut entry| {

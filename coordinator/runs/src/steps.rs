@@ -1,4 +1,7 @@
 //! Traversal of the steps in a run log.
+//!
+//! A run log is a stream of steps and frames (the items of a map, for example). Equal frames are
+//! stored *folded* into one `Repeated` entry; `for_each_step` and `find_step` unfold them.
 
 use dagmar_api::{RunLog, RunLogEntries, no_such_step};
 use dagmar_common::error::Error;
@@ -43,6 +46,7 @@ pub fn for_each_step(
 /// The step at a dot path.
 pub fn find_step(run_log: RunLog, path: &str) -> Result<NodeRecord, Error> {
     for entry in run_log.entries {
+        // `Err` is not a failure here: it is the only way to stop `unfold` early.
         let stop_at_step = &mut |entry| match entry {
             RunLogEntry::Node(step) if *step.path == *path => Err(Box::new(step)),
             _ => Ok(()),

@@ -1,4 +1,7 @@
 //! `--use-cached`: a new run that starts with the valid results of an ended one.
+//!
+//! It is planned like a retry, but with the stricter checks of `InvalidationScope::NewRun`, and the
+//! results are imported as generation 0 of another run.
 
 use dagmar_api::{StartMode, StartedRun};
 use dagmar_common::error::Error;

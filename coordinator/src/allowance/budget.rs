@@ -1,4 +1,8 @@
 //! A shared memory budget, with limits that keep any one caller or group from taking all of it.
+//!
+//! A call reserves bytes against an [`Account`]: its holder (one caller) and its group (usually a
+//! namespace). Of a budget of 320 MB, one reservation may take 120 MB, one holder 130 MB and one
+//! group 160 MB. This is only bookkeeping: nothing is allocated here.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

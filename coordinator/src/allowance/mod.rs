@@ -142,6 +142,7 @@ impl Allowance {
     }
 
     fn check_may_wait(&self, since: Instant) -> Result<(), Error> {
+        // Two calls that each held memory while waiting for more could block each other.
         let may_wait = self.0.work.is_empty() && since.elapsed() < WAIT_TIMEOUT;
         if may_wait { Ok(()) } else { Err(busy_error()) }
     }

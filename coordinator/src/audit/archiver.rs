@@ -1,4 +1,8 @@
 //! The leader's job that moves audit records from the state to the store, and expires them there.
+//!
+//! Records stay in the replicated state until they are durable in a segment, which is one object in
+//! the store. Only then does `Command::AuditStored` drop them. A crash in between stores them
+//! twice, which readers tolerate.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -59,12 +63,15 @@ impl AuditArchiver {
 
             let mut result = self.store_backlog(&mut open);
             if next_sweep <= Instant::now() {
+                // Start a new segment. A segment expires with its newest record, so one that kept
+                // growing would keep its oldest records past the retention.
                 open = None;
                 next_sweep = Instant::now() + sweep_interval;
                 let expired = self.expire();
                 result = result.and(expired);
             }
 
+            // Warn once per outage, not on every attempt.
             if was_healthy && let Err(error) = &result {
                 tracing::warn!("cannot update the audit log in the store; will retry: {error}");
             }

@@ -70,7 +70,8 @@ pub async fn record_error(outbox: &Outbox, mut record: AuditRecord, error: &Erro
         // Other messages may quote parameters.
         code => (AuditOutcome::Failed, code.reason().to_owned()),
     };
-    // The log may also have the record of a change that the call made before it failed.
+    // A call that committed a change before it failed already has a record with this key. Readers
+    // merge records with equal keys, so the failure needs another one.
     record.key.nonce = record.key.nonce.wrapping_add(1);
     outbox.record_refusal(record).await;
 }
@@ -116,7 +117,8 @@ async fn serve_audited(
     let record = scope.record();
     match error_of(&response) {
         Some(error) => record_error(&outbox, record, &error).await,
-        // An anonymous call that changed nothing is, for example, a poll of a pending login.
+        // Either the record was committed together with the call's change, or an anonymous call
+        // changed nothing (such as a poll of a pending login) and needs no record.
         None if scope.is_committed() || record.caller.is_empty() => {}
         None => outbox.record_success(record).await,
     }

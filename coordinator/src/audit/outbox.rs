@@ -49,6 +49,7 @@ impl Outbox {
             DENIED_CALLS,
             "Number of requests without valid credentials or a role"
         );
+        // Export both series at zero, so that the first refusal shows as an increase.
         for authenticated in ["true", "false"] {
             counter!(DENIED_CALLS, "authenticated" => authenticated).increment(0);
         }
@@ -72,6 +73,8 @@ impl Outbox {
             let authenticated = (!refusal.caller.is_empty()).to_string();
             counter!(DENIED_CALLS, "authenticated" => authenticated).increment(1);
         }
+        // The queue can fill up while there is no leader. Anybody can cause refusals, so count this
+        // one for the next summary instead of waiting for room.
         let Ok(slot) = self.queue.try_reserve() else {
             return self.limiter().count(refusal);
         };
@@ -129,6 +132,7 @@ async fn deliver_all(
 ) {
     let mut batch = Vec::new();
     while queued.recv_many(&mut batch, BATCH_RECORDS_MAX).await > 0 {
+        // Dropping `_pending` after the delivery wakes the calls that wait for these records.
         let (records, _pending): (Vec<_>, Vec<_>) = batch.drain(..).unzip();
         while let Err(error) = deliver(&records, &driver, peers.as_ref()).await {
             tracing::debug!("cannot commit audit records; will retry: {error}");

@@ -1,4 +1,8 @@
 //! Limits how many records refused calls can add to the log. Beyond the limit they are counted.
+//!
+//! Without a limit, anybody who reaches the port could fill the Raft log. At the end of each time
+//! window, the outbox writes one summary for each caller or address. Anonymous refusals, whose
+//! `caller` is empty, appear only in summaries.
 
 use std::collections::BTreeMap;
 use std::mem::take;

@@ -163,6 +163,7 @@ impl AuditSegments {
             }
             let mut names = self.list_since(query.range.start.time).await?;
             names.retain(|name| name.first <= query.range.end.time);
+            // Read the newest segments first, until the rest are too old to change the page.
             while let Some(name) = names.pop_if(|name| !query.is_complete(&page, name.last)) {
                 let bytes = self.0.get_bytes_if_exists(&name.to_string()).await?;
                 match bytes.as_deref().map(decode) {
@@ -172,6 +173,8 @@ impl AuditSegments {
                         }
                     }
                     Some(Err(error)) => page.warnings.push(format!("{name} {error}")),
+                    // The segment was removed after the listing. Its records may now be in a larger
+                    // segment that the listing lacks.
                     None => continue 'attempts,
                 }
             }

@@ -1,4 +1,10 @@
 //! The authenticated caller of a method.
+//!
+//! The auth middleware (`authorize.rs`) looks up a request's [`Credential`] and attaches the
+//! resulting [`Caller`]. Handlers use it to filter what they show, and to record who acted.
+//!
+//! A *member* is an entry in the cluster's access table: a person, an API client, or a *fleet* (a
+//! group of workers that share one entry). A *peer* is another coordinator.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,21 +31,28 @@ pub enum Caller {
     Anonymous,
 }
 
-/// A member at the time of its call.
+/// Who a user, worker or peer is and what it may do. Computed for each call, so that a change of
+/// roles takes effect without a new certificate or token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// For a worker, its id.
+    /// The name of a user, such as `alice`. For a worker, its [`WorkerId`] in hexadecimal.
     pub name: String,
-    /// Its row in the replicated state; for a worker, that of its fleet.
+    /// The caller's entry in the table of members; a worker has the id of its fleet. `None` if
+    /// there is no entry, as for a peer or a new certificate from an external CA.
     pub id: Option<MemberId>,
-    /// `Worker`, `Peer`, or a user's role for display: the one in the call's namespace, or else the
-    /// highest. A user's permissions are in `grants`.
+    /// For a machine, `Worker` or `Peer`, which decides the methods that it may call. For a user, a
+    /// label for display: the role in the call's namespace, or else the user's highest role. Check
+    /// a user's permissions with `grants` instead.
     pub role: Role,
+    /// A user's roles, for the whole cluster and for single namespaces.
     pub grants: Grants,
-    /// The lowest of its roles in all existing namespaces.
+    /// The role that a user has at least in every existing namespace, which guards data that spans
+    /// them all, such as `/metrics`. With namespaces `a` and `b`, an admin of `a` who can view `b`
+    /// gets `Viewer`. `None` if the user has no role in some namespace.
     pub role_everywhere: Option<Role>,
-    /// Applies only to workers.
+    /// The namespaces that a worker may serve and the labels that it may claim. Unused for users.
     pub bounds: WorkerBounds,
+    /// What the caller presented. Kept so that the leader can check a forwarded call again.
     pub credential: Credential,
 }
 
@@ -48,6 +61,8 @@ pub struct Identity {
 pub struct ClientAddress(pub SocketAddr);
 
 impl Identity {
+    /// Copies what the table of members allows. For a user, `identify` then computes `role` and
+    /// `role_everywhere`.
     pub(super) fn with_access(access: Access, role: Role, credential: Credential) -> Identity {
         let Access {
             member,
@@ -108,6 +123,8 @@ impl Caller {
         }
     }
 
+    /// The caller as the author of a change to members. This confers no rights: the state machine
+    /// checks the grants.
     pub fn administrator(&self) -> Administrator {
         let (id, grants) = match self {
             Caller::Local => (None, Grants::new(Role::Admin, &NamespaceSet::All)),

@@ -53,6 +53,7 @@ pub fn identify(
         }
         Credential::ApiToken { id, .. } => {
             let access = view.members.access_of(&Principal::ApiToken(*id));
+            // `Viewer` is a placeholder, which the role from the grants replaces below.
             Identity::with_access(
                 access.map_err(member_error)?,
                 Role::Viewer,
@@ -61,6 +62,7 @@ pub fn identify(
         }
     };
 
+    // A user's roles may have changed since the credential was issued, so use the current grants.
     if !identity.role.is_for_machines() {
         let Identity {
             name,
@@ -76,6 +78,7 @@ pub fn identify(
                 Error::new(Code::Forbidden, format!("{name} has no role"))
                     .with_help(format!("dagmar member set {name} ROLE    as an admin"))
             })?;
+        // `None` sorts first, so one namespace without a role makes the minimum `None`.
         *role_everywhere = view
             .namespaces
             .iter()

@@ -1,4 +1,7 @@
 //! The token for clients on this machine, and where it is stored.
+//!
+//! Whoever can read this token is an admin, but it is accepted only over loopback. Clients do not
+//! know the data directory, so a running coordinator publishes a copy under its port number.
 
 use std::fs;
 use std::path::{Path, PathBuf};

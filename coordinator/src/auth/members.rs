@@ -1,4 +1,8 @@
 //! Issues credentials, and records them in the replicated table of members.
+//!
+//! A join token is exchanged for a certificate, whereas an API token is sent with every call. Calls
+//! are checked against the *view*: this coordinator's copy of the table, which can be read without
+//! a round trip to the leader, but may be stale.
 
 use std::sync::Arc;
 
@@ -104,6 +108,7 @@ impl Members {
                 return;
             }
 
+            // If the driver dropped the read without running it, ask again at once.
             if done.await.is_ok() {
                 self.current_at.send_replace(Some(started_at));
                 self.catch_up_wanted.notified().await;
@@ -130,6 +135,7 @@ impl Members {
         AuditScope::add_detail("name", &invitation.name);
         AuditScope::add_detail("token_id", token.id);
         self.change(MemberChange::Invite(invitation))?;
+        // Only join tokens have a limited number of uses.
         let text = match max_uses {
             Some(_) => self.authority.issue_join_token(role, token),
             None => self.authority.tokens.issue_api_token(role, token),
@@ -204,6 +210,7 @@ impl Members {
         let member = table.check_redemption(token, key).map_err(member_error)?;
         self.change(MemberChange::Redeem { token, key })?;
         let (role, name) = match member.kind {
+            // The workers of a fleet share one member, so each gets its id from its own key.
             MemberKind::Fleet(_) => (Role::Worker, format!("{:032x}", key.0)),
             _ => (
                 member.grants.highest_role().unwrap_or(Role::Viewer),

@@ -1,4 +1,7 @@
 //! Whether a caller satisfies the rule of a method.
+//!
+//! Each RPC declares a [`MethodRule`] in its `.proto` file: the role that it needs, and the scope
+//! (a namespace, the cluster, ...) in which the caller must have that role.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::namespace::Namespace;
@@ -14,6 +17,7 @@ pub(crate) fn check(
     namespace: &Namespace,
     view: &AccessView,
 ) -> Result<(), Error> {
+    // One error for both cases, so that callers cannot probe for the names of namespaces.
     if rule.scope == Scope::Namespace
         && !(view.has_namespace(namespace) && caller.reaches(namespace))
     {

@@ -51,6 +51,7 @@ pub fn acceptor(
     let external_path = Some(data_dir.join(CERTIFICATE_FILE)).filter(|path| path.exists());
     if let Some(path) = &external_path {
         let chain = MemberCertificate::read(path)?.chain;
+        // The chain starts with this coordinator's own certificate. The rest are its CAs.
         roots.add_parsable_certificates(chain.into_iter().skip(1));
     }
 
@@ -178,6 +179,7 @@ impl ClientCertVerifier for IgnoreValidityPeriod {
             })) => not_before,
             verified => return verified,
         };
+        // The error about time may hide a bad signature, so verify again within the period.
         self.0.verify_client_cert(certificate, chain, valid_at)
     }
 

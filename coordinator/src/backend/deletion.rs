@@ -1,4 +1,8 @@
 //! Deletion of a cluster's data: blobs, output, backups, and the copies on other hosts.
+//!
+//! These are the cluster's hooks for `dagmar rm`, garbage collection and `--keep-runs`. A removal
+//! is recorded in the shared history with a *tombstone*: the list of attempts and blobs of which
+//! every coordinator and worker must delete its own copies.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -64,6 +68,7 @@ impl Retention for ClusterBackend {
             if status == RunStatus::Running {
                 return Err(not_ended_error(run));
             }
+            // A quarantined run is not archived, so waiting would only time out.
             if self.live.scoped().is_quarantined(run) {
                 return Ok(false);
             }
@@ -130,6 +135,7 @@ impl Retention for ClusterBackend {
             }
         }
         self.withdraw_alerts(runs)?;
+        // Backups that were taken while these runs were live still contain them.
         if let Some(backups) = &self.backups {
             backups.replace_all()?;
         }
@@ -198,6 +204,7 @@ impl ClusterBackend {
             // Once per batch, not per removal: a rebuilt index lists every past removal as pending.
             if has_purged {
                 self.blobs.prune_cache()?;
+                // The Raft log may still hold the parameters and results of the removed runs.
                 self.live.handle.compact_log()?;
             }
             index.set_applied(removals)?;
@@ -274,7 +281,8 @@ impl ClusterBackend {
     /// Takes an ended run out of the state without archiving it.
     fn discard_quarantined(&self, run: &RunId, footprint: &mut RunFootprint) -> Result<(), Error> {
         let run_logs = isolated(|| Ok((self.live.run_log(run)?, self.live.run_log(run)?)));
-        // Before the entries are read: if they crash this process, the run is gone all the same.
+        // Remove the run from the state before iterating over its entries, so that it is gone even
+        // if they crash this process.
         let id = run.clone();
         let number = self
             .live

@@ -121,7 +121,8 @@ impl ChildLauncher {
             None => "`type: run` needs a coordinator, such as that of `dagmar dev`".to_owned(),
             Some(starter) => match isolate(|| starter.start_child(*child)) {
                 Ok(Ok(_)) => return Ok(true),
-                // The namespace may be full of runs that wait for this child.
+                // Fail instead of retrying: the namespace may be full of runs that wait for this
+                // child, which would be a deadlock.
                 Ok(Err(error)) if error.code == Code::NamespaceFull => error.message,
                 Ok(Err(error)) if error.code.is_transient() => {
                     tracing::warn!(%pipeline, %error, "cannot start a child run, will retry");

@@ -55,6 +55,7 @@ impl Decisions {
     }
 
     pub fn enqueue(&mut self, request: Request) -> io::Result<()> {
+        // A person decides an approval, through the API.
         if matches!(request.kind, DecisionKind::Approval { .. }) {
             return Ok(());
         }
@@ -201,8 +202,8 @@ impl DecisionThread {
 
     fn decide(&mut self, batch: Vec<DecisionRequest>) -> Result<(), DriverStopped> {
         let first = &batch[0];
-        // The items of an outer map often ask for the same content. A node that does not find it
-        // after all asks again.
+        // The items of an outer map often need the same list or section, which is sent only once.
+        // `True` tells the node to use that copy. If the copy is missing, the node asks again.
         let content = content_key(first);
         if content.is_some_and(|content| self.sent.contains(&content)) {
             self.commands.push(decided(first, NodeDecision::True));
@@ -264,6 +265,7 @@ impl DecisionThread {
 
         let payload = match stage(&self.driver, part, &bytes)? {
             StageOutcome::Ready(payload) => payload,
+            // `True` without content makes the node ask again, as in `decide`.
             StageOutcome::ChunkLost => {
                 self.commands.push(decided(request, NodeDecision::True));
                 return Ok(());
@@ -283,7 +285,8 @@ impl DecisionThread {
             _ => NodeDecision::Items(payload),
         };
         if is_staged {
-            // A staged payload is taken once, and another run may stage the same one next.
+            // Propose at once instead of batching: a decision consumes its staged payload, and the
+            // next request may stage identical bytes for another run.
             self.driver
                 .cluster()
                 .propose_with_retries(&decided(request, decision))?;
@@ -383,6 +386,8 @@ fn evaluate_conditions(
     evaluator: &Evaluator,
     blobs: &dyn BlobSource,
 ) -> Result<Vec<NodeDecision>, Error> {
+    // First ask which parameters each expression reads, so that only those have to be sent to the
+    // evaluator's process.
     let expressions: BTreeSet<&String> = batch
         .iter()
         .filter_map(|request| match &request.kind {

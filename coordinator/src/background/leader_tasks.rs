@@ -1,4 +1,7 @@
 //! The threads that do the work which the state machine leaves to the leader.
+//!
+//! `apply` must be deterministic and cannot do I/O. To evaluate a condition, start a child run or
+//! write an archive, it has the leader queue a task, whose result comes back as a command.
 
 use std::io;
 use std::sync::Arc;

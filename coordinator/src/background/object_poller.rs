@@ -107,6 +107,7 @@ fn serve(poller: &Weak<Poller>) {
         if let Err(error) = isolated(|| poller.tick()) {
             tracing::debug!("cannot poll for new objects: {error}");
         }
+        // Do not keep the poller alive while sleeping.
         drop(poller);
         std::thread::sleep(TICK);
     }
@@ -124,6 +125,7 @@ impl Poller {
     }
 
     fn tick(self: &Arc<Self>) -> Result<(), Error> {
+        // A follower goes on with no triggers, which clears the status from its time as leader.
         let triggers = if self.is_leader() {
             self.driver
                 .read(|state| state.deployments().object_triggers())?
@@ -178,6 +180,7 @@ impl Poller {
                 .pipelines
                 .get_mut(&name)
                 .filter(|status| status.url == url);
+            // The trigger was removed or changed during the poll, so the result is obsolete.
             let Some(status) = status else { continue };
             if let (Some(error), None) = (&error, &status.error) {
                 tracing::warn!(pipeline = &*name, "cannot poll for new objects: {error}");
@@ -208,6 +211,7 @@ impl Poller {
         let prefix = WatchedPrefix::parse(pattern.directory())?;
         let now = clock::wall();
         let objects = prefix.list(&self.allowed, |object| {
+            // In a file system, a recently modified file may still be being written.
             let is_settled = prefix
                 .settle_time()
                 .is_none_or(|settle_time| now.since(object.modified) >= settle_time);

@@ -1,4 +1,8 @@
 //! Background deliveries of notifications and ended runs to their sinks.
+//!
+//! A *sink* is an external system, such as a SQL database, MLflow or a webhook. The queues are in
+//! memory, so a restart loses the pending deliveries of runs. Alerts survive, because they stay in
+//! the replicated state until they are delivered.
 
 mod alerts;
 mod queues;

@@ -18,6 +18,7 @@ impl ClusterBlobs {
     /// Drops the entries whose traces are gone. Call it outside the async runtime.
     pub fn prune_cache(&self) -> Result<(), Error> {
         let Some(store) = self.shared_store() else {
+            // If the lookup fails, keep the entry.
             let has_trace = |trace| self.sizes(&[trace]).map_or(true, |sizes| !sizes.is_empty());
             return self.result_cache().prune(has_trace);
         };

@@ -1,5 +1,9 @@
 //! Mutual exclusion between deleting blobs and starting runs, so that no run starts without its
 //! files.
+//!
+//! A client asks which blobs are missing, uploads only those, and then submits. In between, `dagmar
+//! rm` may delete a blob that the client has skipped. So recent deletions are remembered, and each
+//! submission is checked against them while further deletions are blocked.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,6 +44,7 @@ impl ClusterBlobs {
         let guard = self.deletion_lock.started_runs.blocking_read();
         guard.fetch_add(1, Ordering::Relaxed);
         data_parameters::check(submission, self, &|blobs| self.renew_or_miss(blobs))?;
+        // Without recent deletions, there is no need to walk the code snapshot.
         if self.recently_removed().is_empty() {
             return Ok(guard);
         }
@@ -51,6 +56,7 @@ impl ClusterBlobs {
             maybe_removed.extend(blobs.iter().filter_map(|blob| referenced.take(blob)));
         }
 
+        // The client may have uploaded the deleted blobs again, so ask the store about those.
         uses.retain(|blob| maybe_removed.contains(&blob));
         if uses
             .unsatisfied(&|blobs| self.find_missing(blobs))?

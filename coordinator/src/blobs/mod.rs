@@ -252,6 +252,7 @@ fn migrate_to_shared_store(
     }
 
     let store = BlobStore::open(directory)?;
+    // A cutoff in the future selects all blobs.
     let blobs = store.older_than(SystemTime::now() + BLOB_RETENTION)?;
     if !blobs.is_empty() {
         tracing::info!(

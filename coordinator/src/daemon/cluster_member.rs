@@ -62,6 +62,7 @@ impl ClusterMember {
         recovery::protect_backups(store.as_ref(), data_dir, runtime)?;
         let log = open_log(data_dir)?;
         let members = log.recovered.base.membership.voters.len();
+        // Without its peers, this coordinator could never win an election.
         if members > 1 {
             let message = format!("this log belongs to a cluster of {members} coordinators");
             return Err(Error::new(Code::Usage, message)
@@ -98,6 +99,8 @@ impl ClusterMember {
         } = arguments;
         let new_roster =
             |local| Arc::new(Roster::new(instance_id, local, *level, addresses.clone()));
+        // An empty directory may belong to a new cluster, or replace a lost disk in an existing
+        // one. Only the peers can tell, so no log is created yet.
         let (roster, initial_log) = if LocalLogStore::is_uninitialized(&log) {
             let storage = storage_id(&log)?;
             let roster = new_roster(replica_id_of(storage));

@@ -39,6 +39,7 @@ fn host_memory(root: &Path) -> u64 {
     let mut memory = kib.unwrap_or(0) * 1_024;
 
     for line in read(Path::new("proc/self/cgroup")).lines() {
+        // A line is `0::/PATH` in cgroups v2, and for example `4:memory:/PATH` in v1.
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some("" | "memory"), Some(own)) = (fields.next(), fields.next()) else {
             continue;
@@ -46,6 +47,7 @@ fn host_memory(root: &Path) -> u64 {
         for cgroup in Path::new(own.trim_start_matches('/')).ancestors() {
             for (mount, file) in CGROUP_LIMITS {
                 let limit = read(&Path::new(mount).join(cgroup).join(file));
+                // A missing file and the value `max` both mean no limit.
                 memory = memory.min(limit.trim().parse().unwrap_or(u64::MAX));
             }
         }

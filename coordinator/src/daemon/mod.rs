@@ -1,4 +1,7 @@
 //! The coordinator daemon: the log of a data directory, and one port for clients and workers.
+//!
+//! This is the startup code of `dagmar coordinator`. Start reading at `run_daemon`, which opens the
+//! storage, starts the Raft driver, builds the services on top of it, and serves them.
 
 mod addresses;
 mod arguments;
@@ -102,6 +105,7 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
 }
 
 fn dispatch(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> {
+    // Check first, because `open` would create a new CA.
     if matches!(arguments.action, Some(CoordinatorAction::Restore { .. })) {
         recovery::require_authority(data)?;
     }
@@ -148,6 +152,7 @@ fn run_daemon(
     let (daemon, initial_log) =
         Daemon::open(arguments, data_dir, &authority, address, &driver, runtime)?;
 
+    // Start the driver. Its tasks wait in a channel for the namespaces, which need the driver.
     let (transport, leases) = worker_streams(driver.clone());
     let run_sinks = daemon.run_sinks();
     let (task_sender, tasks) = crossbeam_channel::unbounded();
@@ -155,6 +160,7 @@ fn run_daemon(
     let coordinator = Coordinator::start(config, (driver.clone(), inputs), transport)
         .map_err(|error| spawn_error(&error))?;
 
+    // Start the services and their background threads.
     let live = coordinator.live_runs(daemon.output.clone());
     let resources = daemon.cluster_resources(live.clone(), run_sinks);
     let namespaces = NamespaceRegistry::start(resources, tasks)?;
@@ -420,6 +426,7 @@ fn start_audit_archiver(
         data_dir.display()
     ))?);
     if let Some(shared) = shared {
+        // Bring along the records from before this coordinator was given `--store`.
         let local = std::mem::replace(&mut segments, AuditSegments(shared.store.clone()));
         runtime.block_on(segments.take_over(&local))?;
     }

@@ -1,4 +1,9 @@
 //! Offline commands on a coordinator's data: restore and recover.
+//!
+//! Both create a new cluster from a state that may be outdated: `restore` from a backup, and
+//! `recover` from the log of the last surviving coordinator. Runs that are live in that state may
+//! have finished since. To keep them from running again, the state is *reconciled* with the history
+//! in the store, either at once or at the first start.
 
 use std::fs::{File, TryLockError};
 use std::io::Write;
@@ -96,7 +101,7 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
             &finished_runs(&store, &runtime, Default::default()),
         )?;
 
-        // The contents are in the log now.
+        // The new log has the contents, so a leftover file only wastes space.
         let _ = std::fs::remove_file(&file);
         Versions::Store(&store, &runtime).warn_about_outdated(&restored.pipelines);
         (restored, Some(created_at))
@@ -134,6 +139,7 @@ fn finished_runs(store: &SharedStore, runtime: &Runtime, since: HistoryPositions
 /// Defers the comparison to the first start, which has the store's URL and credentials.
 fn defer_reconciliation(data_dir: &Path, restored: &RestoreSummary) -> Result<(), Error> {
     let mut positions = restored.history_positions.clone();
+    // An earlier restore may still await its comparison, so start from the older position.
     for (namespace, earlier) in deferred_positions(data_dir)?.unwrap_or_default() {
         positions
             .entry(namespace)
@@ -188,7 +194,7 @@ pub fn reconcile_with_store(
             "reconciled the backup with the archived runs in the store"
         );
         Versions::Store(store, runtime).warn_about_outdated(&restored.pipelines);
-        // The contents are in the log now.
+        // The new log has the contents, so a leftover directory only wastes space.
         let _ = std::fs::remove_dir_all(old_log);
     }
     std::fs::remove_file(&marker).map_err(|error| Error::storage("remove", &marker, &error))?;

@@ -136,6 +136,7 @@ impl AccessService for AccessGrpc {
     ) -> Result<Response<v1::SetRoleResponse>, Status> {
         self.serve(request, |members, caller, request| {
             let role = match request.role {
+                // An unspecified role takes the member's role away.
                 0 => None,
                 role => Some(role_from_wire(role).map_err(malformed_error)?),
             };
@@ -282,6 +283,7 @@ fn revoke(members: &Members, by: Administrator, target: Option<Target>) -> Resul
         }
         Some(Target::ExternalName(target)) => {
             check_client_name(&target)?;
+            // The holder may never have called. Register it, so that there is a row to revoke.
             if by.administers_cluster() {
                 let new_id = MemberId(random_id()?);
                 let name = target.clone();

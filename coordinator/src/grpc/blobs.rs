@@ -1,4 +1,8 @@
 //! `dagmar.v1.BlobService`: code snapshots and artifacts, by the hash of their content.
+//!
+//! Clients and workers ask which blobs are missing, and upload those. Workers also keep cache
+//! entries and checkpoints here. Such writes carry a *fence*, the number of the worker's lease, so
+//! that a worker that has lost its step is refused.
 
 mod checkpoints;
 mod leases;
@@ -61,6 +65,8 @@ impl BlobGrpc {
     }
 
     async fn missing_locally(&self, blobs: Vec<Digest>) -> Result<Vec<Digest>, Status> {
+        // The client will not upload the blobs that exist, so renew them to keep garbage collection
+        // away.
         let missing = move |store: &BlobStore| {
             Ok(blobs
                 .into_iter()
@@ -344,6 +350,7 @@ fn read_chunks(
         let mut data = Vec::new();
         let read = (&file).take(FILE_CHUNK_BYTES).read_to_end(&mut data);
         read.map_err(|error| Error::storage("read", &source.local_store().path(blob), &error))?;
+        // A blob whose size is a multiple of the chunk size ends with an empty chunk.
         let is_last = (data.len() as u64) < FILE_CHUNK_BYTES;
         open = (!is_last).then_some((blob, file));
         Ok(Some(v1::BlobChunk {

@@ -82,6 +82,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
+        // Called only to release the slot, if the connection still has one.
         self.mark_authenticated(None);
     }
 }

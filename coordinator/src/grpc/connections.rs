@@ -1,4 +1,8 @@
 //! Accepts connections: TLS from anywhere, and plaintext from this machine only.
+//!
+//! Both share one port, and are told apart by the first byte. The server gets each connection as an
+//! [`AcceptedConnection`], whose reads and writes fail once it has to close, for example because
+//! its certificate was revoked.
 
 use std::io;
 use std::net::SocketAddr;
@@ -131,6 +135,7 @@ impl ConnectionAcceptor {
             };
 
             let permit = self.permits.clone().try_acquire_owned();
+            // The limiter needs its own descriptor to shut down a connection that it evicts.
             let (Ok(permit), Ok(socket)) = (permit, stream.as_fd().try_clone_to_owned()) else {
                 // Dropping the stream closes it.
                 tracing::debug!(%address, "connection rejected: too many connections");
@@ -237,6 +242,7 @@ impl AcceptedConnection {
 
     /// Fails once the connection has to close. A server that cannot write may not read either.
     fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        // Loop, because a timer that was reset must be polled again to wake this task.
         while self.check_timer.as_mut().poll(context).is_ready() {
             if !self.may_stay_open() {
                 return Err(io::ErrorKind::ConnectionAborted.into());

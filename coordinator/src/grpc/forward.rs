@@ -1,4 +1,7 @@
 //! Followers forward leader-only calls to the leader, along with the caller's identity.
+//!
+//! So a client can call any coordinator. This middleware runs after authentication, and passes on
+//! the body without decoding it. During an election, calls wait here for the new leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,6 +56,8 @@ impl Forwarder {
 
     fn is_leader_only(&self, request: &Request) -> bool {
         let path = request.uri().path();
+        // Besides leader-only methods, forward a log stream whose worker asks for that, and blob
+        // calls while this coordinator cannot reach the store.
         MethodRule::find(path).is_some_and(|rule| rule.leader_only)
             || (path == STORE_LOGS && request.headers().contains_key(FORWARDED_HEADER))
             || (path.starts_with(BLOB_SERVICE) && self.roster.store_error().is_some())
@@ -65,12 +70,12 @@ impl Forwarder {
         while started_at.elapsed() < LEADER_TIMEOUT {
             match self.roster.leader() {
                 LeaderLocation::Local => return Ok(Route::Local),
-                // The sender will learn of the new leader shortly.
+                // Coordinators that disagree about the leader must not pass a call in circles.
                 LeaderLocation::Remote(_) if hops >= HOPS_MAX => return Err(no_leader_error()),
                 LeaderLocation::Remote(address) => {
                     match self.network.forwarding_channel(&address).await {
                         Ok(channel) => return Ok(Route::Remote(channel)),
-                        // A new leader will be elected shortly.
+                        // Keep waiting: if the leader is down, another will be elected shortly.
                         Err(error) => last_error = leader_unreachable_error(&error.message),
                     }
                 }

@@ -1,4 +1,8 @@
 //! The lease stream of `dagmar.v1.WorkerService`, which connects workers to the driver.
+//!
+//! Each worker keeps one bidirectional stream open, on which it gets steps to run and reports their
+//! outcomes. [`LeaseGrpc`] is the async end, which validates the worker's messages.
+//! [`WorkerStreams`] is the end on the driver's thread, and never blocks. Channels join the two.
 
 use std::collections::HashMap;
 use std::pin::Pin;

@@ -121,6 +121,7 @@ impl PeerService for PeerGrpc {
     ) -> Result<Response<v1::AddLearnerResponse>, Status> {
         let change = MembershipChange::AddLearner(ReplicaId(request.into_inner().replica_id));
         match Peers::change_membership(&self.driver, change).await {
+            // A joining coordinator repeats its request if the response was lost.
             Some(Ok(()) | Err(MembershipChangeError::AlreadyMember(_))) => {
                 Ok(Response::new(v1::AddLearnerResponse {}))
             }

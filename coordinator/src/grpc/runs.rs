@@ -1,4 +1,7 @@
 //! `dagmar.v1.RunService`: validates each request, calls [`RunService`], and converts the result.
+//!
+//! The operations themselves are in `coordinator/runs`. They are synchronous, so each handler moves
+//! to a blocking thread. This file is used for a cluster's port and for local runs alike.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -259,6 +262,8 @@ impl run_service_server::RunService for RunGrpc {
         };
 
         let run = parse_run_id(&request.run_id)?;
+        // One log entry can cause several changes, and a client that reconnects may have seen only
+        // some of them. So replay the last entry that it saw, too.
         let after = request
             .after_index
             .map(|index| LogIndex(index.saturating_sub(1)));
@@ -298,6 +303,7 @@ impl run_service_server::RunService for RunGrpc {
         let message = move |fragment: Result<_, Error>| {
             let fragment = fragment.map_err(|error| to_status(&error))?;
             let mut message = v1::ReadLogsResponse::from(fragment);
+            // A slow client can fill both queues on the way to it, so reserve memory for that.
             let queued_bytes = message.data.len() * (FRAGMENTS_MAX + QUEUED_FRAGMENTS_MAX);
             allowance
                 .try_hold(queued_bytes)

@@ -40,6 +40,7 @@ impl OpenCalls {
     /// Whether calls are open, and watchdogs have ended all of them. Only closing the connection
     /// frees the data that their client does not read.
     pub fn are_abandoned(&self) -> bool {
+        // `Counters` itself holds one reference to each, so a count of 1 means no calls.
         Arc::strong_count(&self.0.live) == 1 && Arc::strong_count(&self.0.aborted) > 1
     }
 }
@@ -124,7 +125,7 @@ impl Watchdog {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let Some(call) = call.upgrade() else { return };
-            // Again at each check: a handler may respond after the end.
+            // Keep clearing after the abort: a handler that is still running may respond later.
             if let Some(status) = call
                 .abort_status
                 .get()
@@ -149,7 +150,7 @@ impl Watchdog {
                 .is_some_and(|since| since.elapsed() > self.stall_timeout)
         };
 
-        // Like a broken connection, so that a client that follows a run resumes by itself.
+        // `UNAVAILABLE` looks like a broken connection, so a client that follows a run reconnects.
         (has_stalled(&call.request) || has_stalled(&call.response)).then(|| {
             let timeout = self.stall_timeout;
             Status::unavailable(format!("the client sent and read nothing for {timeout:?}"))
@@ -229,6 +230,7 @@ impl HttpBody for ResponseBody {
             return Poll::Ready(Some(last_frame(status, this.is_grpc)));
         }
 
+        // Waiting for the handler is not the client's fault, so the stall timer stops meanwhile.
         if state.pending.is_empty() {
             state.waiting_since = None;
             state.waker = Some(context.waker().clone());

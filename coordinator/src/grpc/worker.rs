@@ -1,4 +1,7 @@
 //! `dagmar.v1.WorkerService`: lease streams for the driver, and output for the log store.
+//!
+//! Workers append the output of steps to segment files, which `StoreLogs` mirrors here. With
+//! `GetNextRemoval`, they learn which output and blobs to delete after a run was removed.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -154,6 +157,7 @@ async fn receive_logs(
     };
     let worker = authorized_worker_id(caller, &first.worker_id)?;
     let mut tombstone_changes = logs.tombstones.subscribe();
+    // Start with what is stored already, so that a worker that reconnects sends only the rest.
     let existing = blocking(logs, move |logs| logs.segment_lengths(worker)).await?;
     if responses.send(Ok(acknowledgement(existing))).await.is_err() {
         return Ok(());

@@ -209,6 +209,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         name: name.clone(),
         amount: *amount,
     };
+    // The time at which a worker shuts down is stored as a resource, but shown separately.
     let end = worker.resources.iter().find(|(name, _)| name == LIFETIME);
     v1::WorkerSummary {
         worker_id: worker_id_bytes(worker.id),

@@ -1,4 +1,7 @@
 //! The archiver: writes batches of ended runs to the history, then removes them from the state.
+//!
+//! In this order, a run can always be found in one of the two. If the leader dies in between, the
+//! next one archives the run again.
 
 use std::io;
 
@@ -69,6 +72,7 @@ fn archive_batch(
     batch: &mut Batch,
 ) -> Result<(), Error> {
     let driver = history.driver();
+    // Return a write error only at the end, so that the runs that were written can still leave.
     let written = if batch
         .values()
         .any(|progress| *progress == Progress::Unwritten)
@@ -78,6 +82,7 @@ fn archive_batch(
         Ok(())
     };
 
+    // A run stays in the state while a client still streams its changes or its output.
     let mut leaving = Vec::new();
     for (run, progress) in batch.iter_mut() {
         if *progress == Progress::Written && driver.cluster().is_held(*run) {
@@ -120,6 +125,7 @@ fn write_batch(
             state.history_position(),
         )
     })?;
+    // Work on a copy, so that encoding large runs does not block the driver.
     let (state, running_trials) = history.driver().monotonic().copy_of_runs(ids)?;
     let mut runs = unwritten.into_iter().peekable();
     while runs.peek().is_some() {

@@ -146,6 +146,7 @@ impl Queue {
         if self.runs.contains_key(&run) {
             return false;
         }
+        // Join the batch that is being collected, or else schedule the next one.
         let due = match self.batch_time {
             Some(pending) if pending > now => pending,
             Some(last) => (last + BATCH_INTERVAL).max(now + BATCH_DELAY),

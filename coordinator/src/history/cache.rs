@@ -39,6 +39,7 @@ struct Block {
 
 impl BlockCache {
     pub fn new(directory: PathBuf, bytes_max: u64) -> Result<BlockCache, Error> {
+        // The checksums are kept only in memory, so the blocks of an earlier process are useless.
         let _ = fs::remove_dir_all(&directory);
         files::create_dir_all(&directory)?;
         Ok(BlockCache {
@@ -72,6 +73,7 @@ impl BlockCache {
             break;
         }
 
+        // Trim the whole blocks to the requested range.
         let first = blocks.start * BLOCK_BYTES;
         bytes.truncate((range.end - first) as usize);
         Ok(bytes.split_off(bytes.len().min((range.start - first) as usize)))
@@ -143,7 +145,7 @@ impl BlockCache {
         if let Some(block) = blocks.by_key.remove(key) {
             blocks.by_last_use.remove(&block.last_use);
             blocks.bytes -= block.bytes;
-            // The next start empties the directory.
+            // If this fails, the next start removes the file.
             let _ = fs::remove_file(self.path(key));
         }
     }

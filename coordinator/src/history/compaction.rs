@@ -1,4 +1,8 @@
 //! Rewriting segments, to merge small ones and to drop the bytes of removed runs.
+//!
+//! Merging is size-tiered, as in an LSM tree: segments under 32 KiB, under 512 KiB and under 8 MiB
+//! form three classes, and a class is merged once it has 16 segments. The result is uploaded before
+//! its sources are deleted, so a crash leaves duplicates but loses nothing.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::MutexGuard;
@@ -133,7 +137,7 @@ impl<'a> Rewriter<'a> {
         };
         if !rewriter.undeleted.is_empty() {
             history.store().delete(&rewriter.undeleted)?;
-            // The index has found them again in the meantime.
+            // A sync may have listed the leftovers and indexed them again in the meantime.
             history.drop_and_add(&rewriter.undeleted, None)?;
             rewriter.undeleted.clear();
         }
@@ -156,6 +160,7 @@ impl<'a> Rewriter<'a> {
                 for entry in history.index().without_removed(store.contents(source)?)? {
                     let is_forgotten = matches!(entry.kind, EntryKind::Removal(time) if Some(time) < forget_before);
                     let kind = std::mem::discriminant(&entry.kind);
+                    // A change of leader or an interrupted merge can leave duplicate entries.
                     let identity = (entry.run.clone(), entry.generation, kind, entry.checksum);
                     if !is_forgotten && copied.insert(identity) {
                         writer.copy(entry, &read)?;
@@ -171,6 +176,7 @@ impl<'a> Rewriter<'a> {
             })?;
         }
 
+        // A restore skips segments below its position, so the result needs the highest one.
         let position = sources
             .iter()
             .filter_map(position_of)

@@ -3,6 +3,10 @@
 //! They are in segments in the object store. A coordinator's index and its cached blocks can be
 //! deleted at any time. The replicated state counts the changes to the history, so a coordinator
 //! knows without a request whether its index is current.
+//!
+//! That count is the history's *position*. A *segment* is an immutable object with entries for many
+//! runs: archives, step output, and records of removals. `archiver` writes segments, `compaction`
+//! merges them, and `sync` updates the index from the store, in passes called *rounds*.
 
 pub(crate) mod archiver;
 mod backlog;
@@ -189,10 +193,12 @@ impl ClusterHistory {
             .is_none())
     }
 
-    /// What a submission must say about its id. The state refuses it if the index is too far behind.
+    /// Looks up whether a finished run has this id. A submission carries the answer, because
+    /// `apply` cannot read the index. The state refuses an answer that is too old.
     pub fn lookup(&self, run: &RunId, is_generated: bool) -> Result<HistoryLookup, Error> {
         if is_generated && self.rebuild_error().is_some() {
-            // The run need not wait for the index: no earlier run has this time as its suffix.
+            // Do not wait for the rebuild. Pretend that the id is taken, so that the state appends
+            // a suffix, and base that on the current time, which no earlier run has used.
             return Ok(HistoryLookup {
                 position: self.driver().read(|state| state.history_position())?,
                 run: Some((RunStatus::Cancelled, WallTime::default())),
@@ -276,6 +282,7 @@ impl ClusterHistory {
                 .read(segment, range, |range| self.store().read(segment, range))
         };
         match read(at) {
+            // Compaction has replaced the segment. If the index does not know yet, refresh it.
             Err(error) if error.code == Code::Busy => {
                 if self.index().locate(key)?.as_ref() == Some(at) {
                     self.refresh()?;

@@ -3,6 +3,8 @@
 //! An entry has the chunks of a run's attempts from one fence to another. The archiver adds what
 //! the leader has. If that is not all, each coordinator adds the rest when it has it, since a
 //! worker may be late, or may have reached only one of them.
+//!
+//! A *fence* is the fencing token of an attempt's lease. Here it serves as the id of the attempt.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::{Range, RangeInclusive};

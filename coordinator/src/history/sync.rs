@@ -1,4 +1,7 @@
 //! The thread that keeps a coordinator's index equal to the store, and compacts while it leads.
+//!
+//! Each pass is a *round*: list the segments in the store, index the new ones, and drop those that
+//! are gone. Rounds run periodically, and on demand for requests that need a current index.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -51,6 +54,7 @@ impl Rounds {
     /// Waits for a round that starts after this call.
     pub fn wait(&self, timeout: Duration) -> Result<(), Error> {
         let status = self.status();
+        // A round in progress may have listed the store before the change that the caller needs.
         let round = status.started + 1;
         // A full channel wakes the thread just as well.
         let _ = self.wake.try_send(());
@@ -204,6 +208,7 @@ pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
 
 /// Returns the segments that cannot be read.
 fn sync(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Error> {
+    // Read the position before listing, so that the index never claims more than it has.
     let position = history.driver().read(|state| state.history_position())?;
     let _guard = history.lock_segments();
     let mut attempt = 1;
@@ -239,7 +244,7 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
 
     let total = added.iter().map(|segment| segment.bytes).sum();
     let mut done = 0;
-    // Unreadable segments are added again in every round.
+    // Unreadable segments look new in every round, which must not cause a rebuild each time.
     let is_rebuild = total >= REBUILD_BYTES.max(known.iter().map(|segment| segment.bytes).sum())
         && (known.is_empty() || history.0.rounds.unreadable().is_empty());
     let mut unreadable = Vec::new();
@@ -255,7 +260,8 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
                         message: error.message,
                     });
                 }
-                // The leader merges segments more often than a rebuild could start again.
+                // The segment was merged away. Finish the rebuild before reporting that: one that
+                // restarted after every merge might never end.
                 Err(error) if error.code == Code::Busy && is_rebuild => replaced = Err(error),
                 contents => fetched.push(contents.map(|entries| (segment.clone(), entries))),
             }
@@ -277,6 +283,7 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
             index.update(&[], fetch(segments))?;
         }
     } else {
+        // One update, so that readers never see a merged segment gone and its replacement missing.
         index.update(&dropped, added.chunks(CONCURRENCY).flat_map(fetch))?;
     }
 

@@ -1,4 +1,8 @@
 //! Streams of a run's changes for clients. Each event is resolved against the state.
+//!
+//! The driver's events identify a step only by numbers. A thread for each client selects the events
+//! of interest, and looks up the step's path and result. A failure that will be retried has no
+//! event of its own: it shows as the step becoming `Waiting` or `Ready` for the next attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +17,7 @@ use dagmar_coordinator_core::effect::RunEvent;
 use dagmar_coordinator_core::query::RunView;
 use dagmar_daemon::panics::isolate;
 use dagmar_daemon::spawn_thread;
-use dagmar_runs::catch_up::{attempt_end, missed_changes};
+use dagmar_runs::watch_replay::{attempt_end, missed_changes};
 
 use crate::allowance;
 use crate::live_runs::{LiveRuns, run_log_of};
@@ -35,7 +39,8 @@ pub fn watch(
     let events = live.subscribe(number)?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
-    // A run that had ended before the watcher held it may leave the state at any moment.
+    // Read the end before responding: a run that ended before the watcher took its hold may leave
+    // the state at any moment.
     let end = live.read_run(run, |view| end_of(&view.record()))?;
     spawn_watch(move || watcher.run_unless_ended(end, &events))?;
     Ok(receiver)
@@ -136,7 +141,7 @@ struct Watcher {
     retry_attempts: BTreeMap<NodeKey, u32>,
     /// Changes up to this log index have already been sent.
     sent_until: LogIndex,
-    /// Each change is looked up in the state, the last ones after the run's end.
+    /// Keeps the run in the state after its end, until its last changes have been looked up.
     _hold: HoldGuard,
 }
 
@@ -206,7 +211,7 @@ impl Watcher {
             }
         }
 
-        // Everything that led to the end was sent before the end could be seen.
+        // The state can show the end while earlier events are still queued. Send those first.
         let remaining = events.try_iter().take(events.len()).collect::<Vec<_>>();
         if self.process_events(remaining).is_some()
             && let Some(end) = end
@@ -235,6 +240,7 @@ impl Watcher {
         if !self.send_changes(changed) {
             return None;
         }
+        // The end of the run may have been among the dropped events.
         Some(may_have_ended || dropped > 0)
     }
 
@@ -311,6 +317,8 @@ impl Watcher {
         match self.detail {
             WatchDetail::AllChanges => true,
             WatchDetail::Steps if is_wait => true,
+            // Steps inside a map have indices. They can be very many, so their successes are
+            // omitted.
             WatchDetail::Steps if indices.is_empty() => status.has_ended() || is_retry,
             WatchDetail::Steps => {
                 is_retry || (status.has_ended() && status != NodeStatus::Succeeded)
@@ -330,6 +338,8 @@ impl Watcher {
         });
         let Ok(changes) = changes else { return false };
         for change in changes {
+            // Skip what `watch_after` has replayed. Index 0 means that the change has no known
+            // index.
             let is_new = change.index == LogIndex(0) || change.index > self.sent_until;
             if is_new && !self.send(RunChange::Step(change)) {
                 return false;
@@ -376,6 +386,7 @@ fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
     } = changed;
     let record = view.step(*section, *node, indices)?;
     let is_retry = *attempt > 1 && matches!(status, NodeStatus::Ready | NodeStatus::Waiting);
+    // The event of a retry names the next attempt, but the one to report is the one that failed.
     let number = earlier_attempts + if is_retry { attempt - 1 } else { *attempt };
     let reports_end = is_retry || (status.has_ended() && *status != NodeStatus::Skipped);
     let ended = if reports_end {

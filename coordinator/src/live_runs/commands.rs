@@ -1,4 +1,7 @@
 //! Commands and queries for the runs in the state of the coordinator in this process.
+//!
+//! This implements [`RunAccess`] for live runs. Each change becomes a command in the Raft log. Most
+//! carry a request id, by which the state recognizes a repetition after a change of leader.
 
 use std::sync::Arc;
 
@@ -138,7 +141,7 @@ impl LiveRuns {
         history: Option<&ClusterHistory>,
     ) -> Result<RunId, Error> {
         let mut context = submission.context.clone();
-        // Every run starts here, so no client chooses this.
+        // Overwrite what the client has sent, so that it cannot submit to another namespace.
         context.namespace = self.namespace.to_field();
 
         // Only a submission of this process itself has no submitter yet.
@@ -182,6 +185,7 @@ impl LiveRuns {
             match self.propose_with_retries(&command)? {
                 Reply::Submitted { run, .. } => return Ok(run),
                 Reply::Refused(Refusal::NotStaged) => {}
+                // The id was looked up in an index that is too far behind. Update it and try again.
                 Reply::Refused(Refusal::StaleHistory) => {
                     let Some(history) = history else { continue };
                     if let Err(error) = history.catch_up() {
@@ -376,6 +380,7 @@ impl RunAccess for LiveRuns {
             run: run.clone(),
             reason: reason.to_string(),
         };
+        // Inverting the bits gives a second request id that is stable if the client retries.
         self.propose_batch(&[cancel(request.0), cancel(!request.0)])
     }
 
@@ -490,7 +495,7 @@ impl RunAccess for LiveRuns {
         };
 
         if let [query::WaitReason::RunEnded { .. }] = reasons[..] {
-            // The run is not archived yet.
+            // The run has ended but is not archived yet. Explain it as its archive would.
             let run_log = self.run_log(run)?;
             let reasons =
                 dagmar_runs::explain::why(&run_log.record, run_log.entries, path.as_deref())?;

@@ -1,4 +1,8 @@
 //! Renders the state machine's reasons as messages.
+//!
+//! This is the text of `dagmar why`, and of the warnings at a submission. The state machine finds
+//! out why a step is not running, as a [`WaitReason`]; this file only words it, for example as
+//! "queued behind 2 other runs".
 
 use std::sync::Arc;
 
@@ -248,7 +252,7 @@ fn reason_details(
         WaitReason::Pool {
             pool, occupancy, ..
         } if liveness == Liveness::Live => {
-            // The files of the locks know the trials of other coordinators too.
+            // Each local run has its own coordinator, so only the lock files show all holders.
             let shared =
                 (holders.of_pool)(pool).filter(|shared| shared.used > 0 || occupancy.is_none());
             match (&shared, occupancy) {
@@ -476,6 +480,7 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::BehindRuns { runs: 1 } => "queued behind 1 other run".to_owned(),
         WaitReason::BehindRuns { runs } => format!("queued behind {runs} other runs"),
         WaitReason::Agenda => "waiting to be scheduled".to_owned(),
+        // `render_reasons` unwraps this variant before it gets here.
         WaitReason::Step { .. } => String::new(),
         WaitReason::MoreSteps { count: 1 } => "1 more step is waiting".to_owned(),
         WaitReason::MoreSteps { count } => format!("{count} more steps are waiting"),

@@ -38,7 +38,7 @@ pub fn logs(
     query: LogQuery,
 ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
     let (number, status) = live.read_run(run, |view| (view.number(), view.status()))?;
-    // In the order of the run log, as its archive will have it.
+    // Send the output of an ended run step by step, so that archiving does not change the order.
     if status != RunStatus::Running && !query.follow {
         return logs::stream_stored(live.run_log(run)?.entries, live.logs.clone(), query);
     }
@@ -150,6 +150,8 @@ impl LogFollower {
                 return Ok(());
             }
 
+            // While output flows, poll again at once. With no attempt open, only an event can bring
+            // more, so no timer is needed.
             let first = if has_new_output {
                 events.try_recv().map_err(|_| RecvTimeoutError::Timeout)
             } else {

@@ -1,4 +1,8 @@
 //! The health checks of a coordinator, as a function of what it has observed.
+//!
+//! The monitor gathers an [`Observation`] about once a second, and this file judges it without any
+//! I/O. A failed *required* check makes the coordinator unready (`/readyz`). An *advisory* check
+//! reports a problem that needs an operator, although this coordinator can still serve.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::display::{format_count, format_span_short};
@@ -24,22 +28,23 @@ const ARCHIVE: Check = Check::advisory("archive", "finished runs wait to be arch
 const HISTORY: Check = Check::advisory("history", "the index of finished runs is incomplete");
 const WORKERS: Check = Check::advisory("workers", "a worker is lost or unhealthy");
 
-/// Backups are 5 to 30 seconds apart.
+/// Backups are up to 30 seconds apart, and this leaves time for the upload.
 const BACKUP_AGE_MAX: Span = Span::from_secs(45);
 const BACKLOG_AGE_MAX: Span = Span::from_secs(60);
-/// Far more than the age of the handshakes that report the other clocks.
+/// Generous, because the peers' times come from handshakes that can be a few seconds old.
 const CLOCK_SKEW_MAX: Span = Span::from_secs(30);
 const LISTED_WORKERS_MAX: usize = 10;
 
+/// The inputs of one round of checks.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
     pub now: WallTime,
     pub is_leader: bool,
-    /// None if the state could not be read.
+    /// `None` if a linearizable read of the state did not complete, which fails the leader check.
     pub cluster: Option<ClusterFacts>,
     pub disk_error: Option<Error>,
-    /// None without a shared store.
-    pub store_error: Option<Option<Error>>,
+    /// The result of the last probe of the shared store. `None` if there is no such store.
+    pub store_probe: Option<Result<(), Error>>,
     pub history_error: Option<Error>,
     /// None unless this coordinator writes backups.
     pub backup_age: Option<Span>,
@@ -47,6 +52,7 @@ pub struct Observation {
     pub peers: Option<PeerFacts>,
 }
 
+/// What this coordinator knows about the Raft group, copied from its [`Roster`].
 #[derive(Clone, Debug)]
 pub struct PeerFacts {
     members: Vec<MemberStatus>,
@@ -54,6 +60,7 @@ pub struct PeerFacts {
     is_removed: bool,
     unrestored_backup: Option<Error>,
     comparison: StateComparison,
+    /// The latest time that a majority of the voters' clocks has reached.
     quorum_time: Option<WallTime>,
 }
 
@@ -65,8 +72,8 @@ impl Observation {
             DISK.with_error(self.disk_error.clone()),
             HISTORY.with_error(self.history_error.clone()),
         ];
-        if let Some(error) = &self.store_error {
-            results.push(STORE.with_error(error.clone()));
+        if let Some(probe) = &self.store_probe {
+            results.push(STORE.with_error(probe.clone().err()));
         }
         if let Some(peers) = &self.peers {
             results.extend([
@@ -91,6 +98,7 @@ impl Observation {
     }
 
     fn leader_error(&self) -> Error {
+        // A single coordinator always leads, so its read can only have been too slow.
         let Some(PeerFacts { members, .. }) = &self.peers else {
             return Error::new(Code::Busy, "the coordinator does not respond in time")
                 .with_help("check its disk and its CPU load");

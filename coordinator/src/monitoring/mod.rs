@@ -1,4 +1,7 @@
 //! The health checks and the metrics of a coordinator daemon.
+//!
+//! A thread runs the checks periodically, and the health endpoints serve its last results. So a
+//! probe never waits for the driver or the store. Gauges are computed at each scrape.
 
 mod checks;
 mod gauges;
@@ -51,7 +54,7 @@ pub struct Monitor {
     subjects: Subjects,
     health: Arc<Health>,
     recorder: Recorder,
-    store_error: Mutex<Option<Error>>,
+    store_probe: Mutex<Result<(), Error>>,
 }
 
 /// What the checks need from the replicated state.
@@ -85,7 +88,7 @@ impl Monitor {
             subjects,
             health,
             recorder,
-            store_error: Mutex::default(),
+            store_probe: Mutex::new(Ok(())),
         });
         if let Some(backups) = &monitor.subjects.backups {
             runtime.spawn(monitor.clone().check_store(backups.store.clone()));
@@ -166,7 +169,7 @@ impl Monitor {
             is_leader: self.leader() == LeaderLocation::Local,
             cluster,
             disk_error: free_space::check(data_dir).err(),
-            store_error: backups.as_ref().map(|_| self.store_error().clone()),
+            store_probe: backups.as_ref().map(|_| self.store_probe().clone()),
             history_error: self.history_error(ClusterHistory::health_error),
             backup_age: backups.as_ref().and_then(|backups| backups.age()),
             peers: roster.as_deref().map(checks::PeerFacts::of),
@@ -199,24 +202,25 @@ impl Monitor {
     async fn check_store(self: Arc<Self>, store: SharedStore) {
         loop {
             // One request that fails is no reason to move the leadership.
-            let failure = match store.check().await {
-                Ok(()) => None,
-                Err(_) => store.check().await.err(),
+            let probe = match store.check().await {
+                Ok(()) => Ok(()),
+                Err(_) => store.check().await,
             };
             if let Some(roster) = &self.subjects.roster {
                 // A coordinator that is rebuilding its index should not lead either.
-                let obstacle = failure
+                let obstacle = probe
                     .clone()
+                    .err()
                     .or_else(|| self.history_error(ClusterHistory::rebuild_error));
                 roster.set_store_error(obstacle.map(|error| error.message));
             }
-            *self.store_error() = failure;
+            *self.store_probe() = probe;
             tokio::time::sleep(STORE_CHECK_INTERVAL).await;
         }
     }
 
-    fn store_error(&self) -> MutexGuard<'_, Option<Error>> {
-        self.store_error
+    fn store_probe(&self) -> MutexGuard<'_, Result<(), Error>> {
+        self.store_probe
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }

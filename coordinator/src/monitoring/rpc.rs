@@ -23,7 +23,7 @@ pub fn measure(methods: Router) -> Router {
 }
 
 async fn middleware(request: Request, next: Next) -> Response {
-    // Only known methods become labels. Coordinators call each other all the time.
+    // Skip unknown paths, which would create unbounded labels, and the constant calls of peers.
     let rule = MethodRule::find(request.uri().path());
     let method = rule.and_then(|rule| rule.path.strip_prefix("/dagmar.v1."));
     let Some(method) = method.filter(|method| !method.starts_with("PeerService/")) else {
@@ -31,6 +31,7 @@ async fn middleware(request: Request, next: Next) -> Response {
     };
 
     let started_at = rule.filter(|rule| !rule.is_stream).map(|_| Instant::now());
+    // If the client gives up, this future is dropped, and the code stays `Cancelled`.
     let mut call = Call {
         method,
         started_at,

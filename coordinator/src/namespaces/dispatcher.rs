@@ -33,6 +33,7 @@ pub(super) fn serve(registry: &Weak<NamespaceRegistry>, tasks: &Receiver<(Namesp
         let Ok(namespaces) = registry.existing() else {
             return;
         };
+        // This also opens namespaces without tasks, whose schedules must run all the same.
         for namespace in namespaces {
             flush(
                 &registry,
@@ -50,7 +51,7 @@ pub(super) fn serve(registry: &Weak<NamespaceRegistry>, tasks: &Receiver<(Namesp
             };
             let backlog = backlogs.entry(namespace.clone()).or_default();
             backlog.push_back(task);
-            // Behind a task that has failed, it waits for the next poll.
+            // A longer backlog means that the last flush failed. Leave the retry to the next poll.
             if backlog.len() == 1 {
                 flush(&registry, &namespace, backlog);
             }

@@ -1,4 +1,7 @@
 //! Everything that a coordinator runs for one namespace.
+//!
+//! The registry calls `ClusterResources::open` once for each namespace. It builds the parts from
+//! the bottom up: history and blobs, the run service on them, then deployed pipelines and threads.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,8 @@
 //! Creating, listing and controlling backfills.
+//!
+//! A backfill runs a deployed pipeline for a range of its partitions, such as the days
+//! `2026-01-01..2026-01-31`, a few at a time. This file validates the request and proposes the
+//! plan. The state machine then decides which partition is due next.
 
 use std::sync::Arc;
 
@@ -76,7 +80,8 @@ impl Pipelines {
             ));
         }
 
-        // After the first attempt of a repeated request, nothing may be left to select.
+        // A repeated request may select nothing because its first attempt has started the runs.
+        // Propose it anyway, so that the client gets the backfill that was created.
         let is_needed =
             !partitions.is_empty() || self.driver.read(move |state| state.has_answered(id))?;
         let mut backfill = None;

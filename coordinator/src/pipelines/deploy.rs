@@ -1,4 +1,8 @@
 //! Deploying and rolling back: the two ways in which a version becomes current.
+//!
+//! A version is a *template*: a stored submission from which its runs start. Both operations end by
+//! proposing an [`Activation`], which makes the version current and installs its triggers.
+//! Deploying an unchanged pipeline creates no version.
 
 use std::sync::Arc;
 
@@ -75,6 +79,8 @@ impl Pipelines {
             self.summary(&name, &draft(pipeline.as_deref(), version, activation))
         } else {
             if is_changed {
+                // Until the state refers to the version, nothing else keeps its blobs from
+                // deletion.
                 let _guard = self.blobs.lock_for_run_start(&new)?;
                 version.template = template::store(&self.blobs, &new)?;
                 activation.version = NewVersion::Deployed(version);
@@ -113,6 +119,7 @@ impl Pipelines {
         }
 
         let version = match request.version {
+            // No version was named, so take the one before the current one.
             0 => pipeline
                 .versions
                 .range(..pipeline.current)

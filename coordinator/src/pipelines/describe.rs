@@ -1,4 +1,8 @@
 //! Deployed pipelines and their partitions as messages.
+//!
+//! These are the read-only methods of `PipelineService`, for the CLI and the web UI. A *partition*
+//! is one period of a pipeline's data, such as a day. The state numbers them, and a [`Calendar`]
+//! converts between numbers and keys such as `2026-10-01`.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -273,6 +277,7 @@ fn partition_page(
 ) -> Result<PartitionPage, Error> {
     let oldest = calendar.partitioning().first;
     let complete = calendar.last_complete(clock::wall());
+    // A user can start a run for a partition that has not ended yet.
     let newest = pipeline
         .partitions
         .keys()

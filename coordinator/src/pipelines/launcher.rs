@@ -1,6 +1,10 @@
 //! The launcher: the leader's thread that proposes scheduled times and submits due runs.
 //!
 //! It remembers nothing that matters. The state drops whatever it proposes twice or too late.
+//!
+//! When a trigger fires, the state machine records a *due run* with a number, its *ticket*. It
+//! cannot start the run itself, because the pipeline's template is in the blob store. The launcher
+//! loads the template and submits it with the ticket, which the state accepts only once.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -129,6 +133,8 @@ impl LauncherThread {
             clock::wall(),
             roster.and_then(|roster| roster.quorum_time()),
         );
+        // After a change of leader or a clock that went back, the next scheduled times in the state
+        // may be too far in the future.
         let may_be_ahead = self.last_time.is_none_or(|last| last.since(now) > ON_TIME);
         let read = move |state: NamespaceView<'_>| {
             (state.trigger_work(now, may_be_ahead), state.launches())
@@ -152,6 +158,7 @@ impl LauncherThread {
     }
 
     fn launch_all(&mut self, mut launches: Vec<Launch>, now: WallTime) -> Result<bool, Error> {
+        // A new version may fix the failure, so it does not wait for the backoff.
         launches.retain(|launch| {
             let backoff = self.backoffs.get(&launch.name);
             backoff.is_none_or(|backoff| {
@@ -164,6 +171,8 @@ impl LauncherThread {
             pipelines.launch_in_order(launches, now)
         });
 
+        // A launch also fails if it became obsolete meanwhile, for example because its pipeline was
+        // removed. Read the state again, to report only those that are still due.
         let has_failures = outcomes
             .iter()
             .any(|outcome| matches!(outcome, LaunchOutcome::Failed { .. }));
@@ -252,6 +261,8 @@ impl Pipelines {
             &launch.name,
             new_request_id()?,
         )?;
+        // A backfill of single steps retries the partition's earlier run. If that run has been
+        // removed, start a new one instead.
         if let (Some((run, steps)), Some(backfill)) = (&launch.retry, launch.due.backfill)
             && !self
                 .runs

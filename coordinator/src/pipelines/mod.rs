@@ -1,5 +1,8 @@
 //! The operations on deployed pipelines. The state machine decides; see
 //! [`dagmar_coordinator_core::deployment`].
+//!
+//! A deployed pipeline is stored on the cluster under a name, with versions and triggers. This
+//! module does what `apply` cannot: it compiles, reads and writes blobs, and proposes the results.
 
 mod backfills;
 mod deploy;

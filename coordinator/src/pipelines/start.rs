@@ -1,4 +1,8 @@
 //! Runs of deployed pipelines that somebody asks for by name.
+//!
+//! The request comes from a client (`dagmar run NAME`, a webhook) or from a step of `type: run`.
+//! With an idempotency key, a repeated request returns the first run instead of starting another.
+//! Runs that triggers cause start in `launcher.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -124,7 +128,7 @@ impl Pipelines {
             },
         )?;
         if let Some((partitioning, key)) = graph.settings.partition.as_ref().zip(partition) {
-            // Of two values with one name, `bind` keeps the later.
+            // Insert the default first: of two values with one name, `bind` keeps the later.
             parameters.insert(0, (partitioning.name.as_str().into(), Value::text(key)));
         }
 
@@ -208,7 +212,8 @@ impl ChildStarter for Pipelines {
         let deployment = RunDeployment {
             pipeline,
             trigger: TriggerKind::Parent.into(),
-            // Only the names matter here, and a value may be larger than a context.
+            // The run gets its values from `sources`. These copies are shortened, because a whole
+            // value may exceed the size limit of the run's context.
             arguments: given()
                 .map(|(name, value)| (name, sanitize(&value.unquoted())))
                 .collect(),

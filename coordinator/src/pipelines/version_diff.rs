@@ -29,6 +29,7 @@ pub fn between(
     let graphs = [old.decode_graph()?, new.decode_graph()?];
     let mut lines = value_changes("", graphs.each_ref().map(|graph| settings(&graph.settings)));
     lines.extend(name_changes("step", graphs.each_ref().map(steps)));
+    // An empty result makes `deploy` skip the version, so report even changes with no description.
     if lines.is_empty() && old.graph != new.graph {
         lines.push("changed the definition of the pipeline".to_owned());
     }

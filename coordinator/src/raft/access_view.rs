@@ -31,6 +31,7 @@ impl PublishedAccess {
     pub fn update(&self, state: &State) {
         let current = self.get();
         let names = || state.namespaces().names();
+        // The table is copy-on-write, so comparing pointers is enough to detect a change.
         if !Arc::ptr_eq(&current.members, state.members()) || !names().eq(&current.namespaces) {
             self.set(AccessView {
                 members: state.members().clone(),

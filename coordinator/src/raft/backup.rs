@@ -1,4 +1,7 @@
 //! Backups of the state: one snapshot file each, in the shared store.
+//!
+//! The leader writes one every few seconds if the state has changed. They are for the loss of all
+//! coordinators' disks, after which `dagmar coordinator restore` starts from the newest.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,7 @@
 //! The disk thread: one durable write at a time, so that the driver collects commands meanwhile.
+//!
+//! The driver sends a write of the Raft log, and gets `DriverInput::Persisted` once it is durable.
+//! This thread also fsyncs the *watermark*, the file that detects a log that was rolled back.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -77,6 +80,7 @@ impl DiskThread {
 impl Drop for DiskThread {
     /// Waits for the last write, so that the store's lock is free when this returns.
     fn drop(&mut self) {
+        // Closing the channel ends the thread's loop.
         self.requests = None;
         if let Some(thread) = self.thread.take() {
             // The thread panics only if the store does, and then nothing is left to save.

@@ -1,4 +1,8 @@
 //! The handle to the driver for the rest of the process: propose, read, watch, stop.
+//!
+//! The driver's thread owns the replicated state, so nobody else can lock or borrow it. A change is
+//! a command that is sent to that thread, and a read is a closure that runs on it. Most methods
+//! block until the answer arrives.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -194,7 +198,8 @@ impl DriverHandle {
         )
     }
 
-    /// A handle for the rest of a request, after a linearizable read or a proposal.
+    /// A handle whose reads skip the round trip to a majority. Use it where stale data is harmless,
+    /// or after a linearizable read or a proposal of the same request.
     pub fn monotonic(&self) -> DriverHandle {
         DriverHandle {
             consistency: Consistency::Monotonic,
@@ -252,12 +257,15 @@ impl DriverHandle {
         };
         let mut commands = scope.authorize(commands);
 
+        // Staging only uploads chunks for a later command, which is the one to audit.
         let is_change = !matches!(commands.first(), None | Some(Command::Stage { .. }));
         let record = if is_change { scope.command() } else { None };
         let Some(record) = record else {
             return self.commit(commands);
         };
 
+        // The record must directly follow the change that it describes. The caller does not know of
+        // it, so its reply is removed again.
         commands.insert(1, record);
         let mut replies = self.commit(commands)?;
         if replies.remove(1) == Reply::Done {
@@ -367,6 +375,7 @@ impl DriverHandle {
 
     /// Freezes the whole state, with everything acknowledged before, to be written elsewhere.
     pub fn freeze(&self) -> Result<FrozenState, DriverStopped> {
+        // Freezing does not consult the leader, so catch up with an empty read first.
         self.read(|_| ())?;
         let (sender, frozen) = bounded(1);
         // The client may have gone away meanwhile.

@@ -1,4 +1,7 @@
 //! Opening a replica's log: a new one, an existing one, or one that is only read.
+//!
+//! The result is the state as of the newest snapshot, and the entries that have yet to be applied
+//! on top. A new log is not created on disk until its first write.
 
 use std::io;
 use std::path::Path;

@@ -74,6 +74,7 @@ fn restore_with(
         });
         drop(sender);
         let restored = restored.join().unwrap_or_else(|panic| resume_unwind(panic));
+        // Report a damaged file first, since that would be the cause of an invalid state too.
         loaded.map_err(RestoreFailure::Store)?;
         restored.map_err(RestoreFailure::State)
     })

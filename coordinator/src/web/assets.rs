@@ -91,7 +91,7 @@ impl Asset {
             .tag
             .get_or_init(|| format!("\"{}\"", Digest::of(&self.content)));
 
-        // Weak, because both encodings have it.
+        // The ETag is weak because the plain and the gzipped body share it.
         let weak_tag = format!("W/{tag}");
         let caching = if self.name.starts_with(HASHED) {
             "public, max-age=31536000, immutable"

@@ -187,6 +187,7 @@ async fn read_body(
         .await
         .map_err(|status| from_status(&status))?
         .unwrap_or_default();
+    // The headers come from an earlier lookup, and would not describe a replaced file.
     if first
         .artifact
         .as_ref()
@@ -294,6 +295,7 @@ fn select(headers: &HeaderMap, tag: &str, size: u64) -> Selected {
     let is_current = headers
         .get(header::IF_RANGE)
         .is_none_or(|known| known == tag);
+    // The client is resuming a download of other content, which a part of this would corrupt.
     if !is_current {
         return Selected::Whole;
     }
@@ -309,6 +311,7 @@ fn select(headers: &HeaderMap, tag: &str, size: u64) -> Selected {
 /// The part of a single range that is inside the file. A server may ignore any other header.
 fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
     let (first, last) = header.strip_prefix("bytes=")?.trim().split_once('-')?;
+    // `bytes=-500` means the last 500 bytes.
     if first.is_empty() {
         return Some(size.saturating_sub(last.parse().ok()?)..size);
     }

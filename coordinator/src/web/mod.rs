@@ -1,4 +1,7 @@
 //! The HTTP endpoints: the web UI, downloads of artifacts, and every API method as JSON.
+//!
+//! A JSON call is transcoded to gRPC and served by the same handlers. The coordinator daemon and
+//! the local server of `dagmar ui` both use these routes.
 
 mod assets;
 mod download;
@@ -91,6 +94,7 @@ pub fn add_routes(methods: Router, source: UiSource, signer: UrlSigner) -> Route
         source,
         signer,
     });
+    // The last layer runs first, so a JSON call is transcoded before its messages are admitted.
     methods
         .route_service("/dagmar.v1.WebService/{*method}", service)
         .layer(from_fn(admit_messages))

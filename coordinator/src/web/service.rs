@@ -73,6 +73,7 @@ impl UiSource {
             Caller::Member(member) => Some(&member.grants),
             Caller::Local | Caller::Anonymous => None,
         };
+        // A user without a cluster-wide role may have no access to `default`, so start elsewhere.
         let first_granted = match grants {
             Some(grants) if grants.cluster.is_none() => grants.namespaces.keys().next(),
             _ => None,
@@ -155,6 +156,7 @@ impl WebService for WebGrpc {
             .artifact
             .unwrap_or_default();
         let content = stored_content(&artifact).map_err(|error| to_status(&error))?;
+        // A URL of the local user gets only a viewer's rights, not those of the local token.
         let creator = match Caller::of(&extensions) {
             Caller::Member(member) => member.credential.to_string(),
             Caller::Local | Caller::Anonymous => Credential::LocalUrl.to_string(),

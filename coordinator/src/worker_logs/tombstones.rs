@@ -1,5 +1,8 @@
 //! Tombstones that tell workers what to delete after runs are removed. Each worker fetches those it
 //! has not seen, so one that is offline catches up later.
+//!
+//! A tombstone is a text file with the lines `namespace NAME` and `since TIME`, and then any number
+//! of `attempt FENCE` and `blob HASH`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -56,6 +59,8 @@ impl Tombstones {
             let path = self.path(*number);
             fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))?;
         }
+        // Workers ask for what follows their last number, so it must grow even if the clock goes
+        // back.
         let number = now.max(numbers.last().map_or(0, |last| last + 1));
         let path = self.path(number);
         files::replace_durably(&path, tombstone.encode().as_bytes())?;

@@ -23,6 +23,7 @@ pub fn blob_chunks(
         }
         let mut data = Vec::new();
         let read = content.by_ref().take(CHUNK_BYTES).read_to_end(&mut data);
+        // Only a short read shows the end, so a blob of whole chunks ends with an empty one.
         is_last = !matches!(read, Ok(read) if read as u64 == CHUNK_BYTES);
         Some(read.map(|_| v1::BlobChunk {
             digest: blob.0.to_vec(),

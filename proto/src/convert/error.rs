@@ -59,6 +59,7 @@ pub fn from_status(status: &Status) -> Error {
     if let Some(message) = embedded_error(status) {
         return message.into();
     }
+    // The status is not ours: it comes from the transport, a proxy or tonic itself.
     let code = match status.code() {
         _ if is_transport_error(status) => Code::Unreachable,
         tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => Code::Forbidden,
@@ -83,6 +84,7 @@ impl From<v1::Error> for Error {
     fn from(message: v1::Error) -> Self {
         let code = u16::try_from(message.code).ok().and_then(Code::from_number);
         Error {
+            // A newer server may send a code that this build does not know.
             code: code.unwrap_or(Code::Internal),
             message: message.message,
             location: message.location,

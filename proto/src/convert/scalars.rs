@@ -54,6 +54,7 @@ wire_field! {
 }
 
 pub fn timestamp(at: WallTime) -> prost_types::Timestamp {
+    // Euclidean division, because `nanos` must not be negative even before 1970.
     let seconds = at.0.div_euclid(1_000_000);
     let micros = at.0.rem_euclid(1_000_000);
     prost_types::Timestamp {

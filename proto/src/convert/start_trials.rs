@@ -1,4 +1,8 @@
 //! Encoding of trials to start. Shared tasks and parameters are sent once per stream.
+//!
+//! The items of a map usually share their task and most of their *scope* (the values that they
+//! see). The leader defines each in a numbered *slot*, and trials refer to that number. It may
+//! redefine a slot later, so the worker must decode every message of the stream, in order.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -309,6 +313,7 @@ impl StartDecoder {
             reuse: match v1::Reuse::try_from(trial.reuse) {
                 Ok(v1::Reuse::Unspecified) => Reuse::Cache,
                 Ok(v1::Reuse::OwnResult) => Reuse::OwnResult,
+                // For an unknown mode, running the step is safer than reusing a result.
                 Ok(v1::Reuse::Nothing) | Err(_) => Reuse::Nothing,
             },
             preceding_steps: trial.preceding_steps.map(|preceding| {

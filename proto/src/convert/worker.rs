@@ -1,4 +1,7 @@
 //! Conversion between the lease protocol's messages and their wire format.
+//!
+//! Each worker has one bidirectional stream: a `LeaseRequest` is any message from the worker, and a
+//! `LeaseResponse` any message from the leader. They do not come in pairs.
 
 use std::sync::Arc;
 
@@ -277,6 +280,7 @@ fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
         namespaces: NamespaceSet::from_field(&hello.namespaces)
             .map_err(|_| MalformedMessage("namespaces"))?,
         held: held.collect::<Result<_, _>>()?,
+        // A worker cannot claim a certificate; that comes from the authenticated connection.
         certificate: None,
     })
 }

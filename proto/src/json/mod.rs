@@ -1,4 +1,8 @@
 //! JSON over HTTP for every method: transcodes requests to gRPC calls, and responses back.
+//!
+//! For example, a POST of `{}` to `/dagmar.v1.RunService/ListRuns` is parsed with the method's
+//! descriptor and passed to the gRPC service in this process. No method has a JSON handler of its
+//! own.
 
 mod codec;
 mod openapi;
@@ -133,6 +137,7 @@ where
         .path_and_query()
         .cloned()
         .unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
+    // A unary response is a stream of one message on the wire, so this serves both kinds.
     let response = client
         .server_streaming(request, path_and_query, DynamicCodec(method.output()))
         .await?;
@@ -141,6 +146,7 @@ where
         let lines = messages.map(|message| {
             let line = match message {
                 Ok(message) => json_line(&message),
+                // The HTTP status has been sent by now, so the error goes into the body.
                 Err(status) => error_line(&status),
             };
             Ok::<_, Status>(http_body::Frame::data(Bytes::from(line)))

@@ -1,4 +1,7 @@
 //! Runs pipelines on a cluster, through its API.
+//!
+//! This does what `dagmar run --on` does, in the calling process: compile, upload the project,
+//! submit, and watch the run. Unlike a local run, it needs no `dagmar` binary.
 
 use std::io::{self, Write};
 
@@ -61,6 +64,7 @@ impl Cluster {
                 _ => {}
             }
         }
+        // The stream closed without reporting the end, so the run may still be in progress.
         check_has_ended(&self.client, run)
     }
 

@@ -1,4 +1,8 @@
 //! A registry of the functions that steps call.
+//!
+//! A function cannot be sent to a worker, so its step starts this same executable again, as
+//! `PROGRAM dagmar-call NAME`. [`Functions::dispatch`] recognizes that command line and calls the
+//! function. Inputs and outputs pass through files, as for any other command.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -40,7 +44,8 @@ impl Functions {
         function: impl Fn(I) -> Result<O, Failure> + 'static,
     ) -> Self {
         let call = move |parameters: Json| {
-            // serde deserializes `()` from null, but not from a map.
+            // serde deserializes `()` from null, but not from a map, so try null too. If that also
+            // fails, the first error is the useful one.
             let input = serde_json::from_value(parameters)
                 .or_else(|error| serde_json::from_value(Json::Null).map_err(|_| error))?;
             Ok(serde_json::to_value(function(input)?)?)

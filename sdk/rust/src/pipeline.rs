@@ -1,4 +1,7 @@
 //! The pipeline builder. It generates a pipeline file, which the compiler validates.
+//!
+//! Each method sets keys of that file, and checks nothing itself. A program therefore has the same
+//! rules and error messages as YAML, and `with` can set any key that has no method.
 
 use serde_json::{Value as Json, json};
 

@@ -1,4 +1,7 @@
 //! Compiles and runs pipelines.
+//!
+//! The SDK contains the compiler, but no engine. For a local run, it pipes the pipeline to `dagmar
+//! run - --output json` and parses the run log from stdout.
 
 use std::env;
 use std::io::Write;
@@ -81,6 +84,7 @@ impl Pipeline {
 
         let output = child.wait_with_output().map_err(Error::Program)?;
         let log: Json = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        // Both a failed run and a refusal exit with an error, but only a run log has a `run_id`.
         if log["run_id"].is_null() {
             return Err(Error::Refused(error_text(&log)));
         }

@@ -1,4 +1,8 @@
 //! The catalog of a directory, and deletion of runs and blobs.
+//!
+//! The catalog is the project's blob store, which several processes use at once. A submission holds
+//! a shared lock on its directory from the upload until the run has started, and a deletion takes
+//! the lock exclusively.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
@@ -170,7 +174,8 @@ impl Retention for StandaloneBackend {
         &self,
         work: &mut dyn FnMut(u64) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        // A submission of this process that has not started by now has failed.
+        // Release our own shared lock, or the exclusive one would wait forever. It can only be left
+        // over from a submission that failed.
         drop(self.take_submission_lock());
         let _lock = self
             .existing_catalog()?
@@ -196,7 +201,8 @@ impl Retention for StandaloneBackend {
             .blobs
             .extend(store.older_than(SystemTime::now() - BLOB_RETENTION)?);
 
-        // Failed attempts have stored files that no run log references.
+        // Failed attempts have stored files that no run log references, so every blob that was last
+        // used during the removed runs is a candidate too.
         if let Some((start, end)) = footprint.period {
             let earlier: HashSet<Digest> = store
                 .older_than(clock::system(start) - CLOCK_TICK)?

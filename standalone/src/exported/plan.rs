@@ -1,4 +1,7 @@
 //! The plan of an exported run: its graph, its files and its configuration, in the shared store.
+//!
+//! `dagmar compile --to argo` uploads the plan, and writes its hash into the workflow. Each
+//! container of the workflow then fetches the plan by that hash.
 
 use std::path::PathBuf;
 

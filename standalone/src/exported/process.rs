@@ -1,4 +1,8 @@
 //! One process's part of an exported run: an engine seeded with the records of the other processes.
+//!
+//! In an exported run, another engine such as Argo starts a process for each step. The process runs
+//! the whole graph in a throwaway embedded cluster, but executes only its own step. Any other step
+//! that becomes ready is *foreign*, and is only reported.
 
 use std::sync::Arc;
 
@@ -13,7 +17,8 @@ use super::records::StepRecords;
 use crate::embedded::{EmbeddedCluster, OpenMode, ProcessShare};
 use crate::live_directory::LiveRun;
 
-/// Steps of other processes use no CPUs here, but the scheduler counts them.
+/// Effectively no CPU limit. The leases of other processes' steps never end here, so with a real
+/// limit they could keep this process's own step from being scheduled.
 const JOBS: u32 = 1_000_000;
 
 pub struct ExportedProcess {
@@ -60,6 +65,7 @@ impl ExportedProcess {
             secrets: secrets.clone(),
         };
         let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share))?;
+        // Subscribe before the import, so that no change is missed.
         let started = engine
             .runs()
             .follow(WatchDetail::AllChanges)

@@ -118,6 +118,8 @@ impl StepRecords {
                 entries: 1,
             };
             let read = read_segment(&name, &bytes, &mut |entry| {
+                // A step that was stopped and restarted has two records, in any order. The ended
+                // one wins.
                 if let RunLogEntry::Node(node) = entry
                     && (node.status.has_ended() || !records.steps.contains_key(&node.path))
                 {

@@ -1,4 +1,9 @@
 //! One process of an exported run: executes a step, expands a composite, or finalizes the run.
+//!
+//! Another engine, such as Argo, starts these processes, which share nothing but an object store.
+//! Each one *replays* the run: it imports the records of the ended steps into an engine of its own.
+//! If a step that should have ended becomes ready instead, its process died without leaving a
+//! record. That step is marked as lost, and the replay starts over.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -223,12 +228,15 @@ impl ExportedRun {
             };
 
             process.shut_down()?;
+            // A step that started and left no record was killed. If it never started, or was
+            // stopped in an orderly way, the whole workflow was stopped.
             if has_started(&self.store, run, &step)? && !records.was_stopped(&step) {
                 records.mark_lost(&self.store, run, step)?;
             } else {
                 is_stopped = true;
             }
         };
+        // This container's disk is about to go, so publish the archive in the shared store.
         let archive = self
             .project
             .history()
@@ -338,7 +346,9 @@ impl ExportedRun {
                 recv(process.changes) -> change => match change.map_err(|_| engine_stopped())? {
                     RunChange::Step(step) if *step.path == *path && step.status.has_ended() => {
                         let mut record = self.step_record(process, path)?;
-                        // Argo may signal all processes of a pod, and the step may end first.
+                        // A step that was stopped has no result, and is recorded as waiting. Argo
+                        // may signal all processes of a pod and the step may end first, so wait
+                        // briefly for our own signal.
                         if matches!(step.status, NodeStatus::Cancelled | NodeStatus::Failed)
                             && (is_stopped || signals.recv_timeout(SIGNAL_DELAY_MAX).is_ok())
                         {

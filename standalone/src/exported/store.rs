@@ -1,4 +1,8 @@
 //! The store that all processes of an exported run share, with a local cache.
+//!
+//! When another engine such as Argo runs each step in its own container, this object store is all
+//! that connects them. It takes the coordinator's place for blobs and checkpoints. The client of
+//! the store is async, and this wrapper blocks on it.
 
 use std::fs::File;
 use std::ops::Range;

@@ -1,4 +1,7 @@
 //! Schedules as entries in the user's crontab.
+//!
+//! This is the fallback where systemd is unavailable. An entry such as `0 2 * * * /usr/bin/dagmar
+//! schedule start NAME` is recognized by its last words, and all other lines are kept.
 
 use std::io::Write;
 use std::path::Path;
@@ -36,6 +39,7 @@ fn line(name: &str, schedule: &Schedule, program: &Path) -> String {
     let program = shell_quote(&program.display().to_string()).replace('%', "\\%");
     match &schedule.time_zone {
         Some(zone) => {
+            // With an offset such as +05:30, the minutes differ too, so fire every minute.
             let minutes = match schedule.cron.as_str().split(' ').next() {
                 Some(minutes) if has_whole_hour_offset(zone) => minutes,
                 _ => "*",
@@ -110,6 +114,7 @@ fn write(lines: impl Iterator<Item = String>) -> Result<(), Error> {
     let output = child
         .wait_with_output()
         .map_err(|error| failed(error.to_string()))?;
+    // If `crontab` exited early, its message says more than the broken pipe in `written`.
     if !output.status.success() {
         return Err(failed(
             String::from_utf8_lossy(&output.stderr).trim().to_owned(),

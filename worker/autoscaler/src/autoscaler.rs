@@ -1,4 +1,8 @@
 //! The control loop: observes the cluster and the job scheduler, and applies the scaling policy.
+//!
+//! A *job* is one worker, submitted to an external scheduler such as Slurm. Job and worker have the
+//! same name, which is how the two listings are matched. `policy` makes the decisions, and this
+//! file does the I/O.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -80,6 +84,7 @@ impl Autoscaler {
             workers,
         };
 
+        // Cancel before submitting, so that the freed slots can be used in this poll.
         let mut errors = Vec::new();
         for (job, reason) in self.review(&observed).stuck_jobs {
             match self.cancel(&job, reason.as_deref()) {

@@ -1,6 +1,10 @@
 //! The scaling policy: how many workers to start, given the queued steps and earlier jobs. No I/O.
 //!
 //! Steps with the same requirements and time limit form a class. Each job is sized for one class.
+//!
+//! For example, 10 queued steps of one CPU with `steps_per_worker` 4 call for three jobs of four
+//! CPUs, less those that are still pending. A job is named `GROUP-CLASS-SUFFIX`, where `CLASS` is a
+//! hash of the requirements.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -209,7 +213,8 @@ impl ScalingPolicy {
             None => u64::MAX,
         };
 
-        // A step that is queued only briefly between two others needs no worker of its own.
+        // Count only demand that has lasted for two polls: a step that is queued briefly between
+        // two others needs no worker of its own.
         let previous = self
             .previous_demand
             .as_ref()
@@ -285,6 +290,8 @@ impl ScalingPolicy {
 
     /// Starts or extends the backoff for the classes of these jobs.
     fn back_off<'a>(&mut self, now: BootTime, jobs: impl Iterator<Item = &'a String>) {
+        // Jobs of one class that fail together count as one failure, or a single bad batch would
+        // push the delay to its maximum.
         let mut classes = BTreeSet::new();
         for job in jobs {
             self.pending.remove(job);

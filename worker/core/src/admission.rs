@@ -64,6 +64,7 @@ impl Admission {
         let fence = if self.fits(first) {
             first.fence
         } else {
+            // Only a trial that needs no CPU may overtake, since it cannot delay the first.
             let mut eligible = self.waiting.values().filter(|start| is_eligible(start));
             eligible
                 .find(|start| start.task.resources.cpu_millis == 0)?

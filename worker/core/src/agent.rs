@@ -1,4 +1,9 @@
 //! The agent: the worker's side of the lease protocol, as a function from inputs to outputs.
+//!
+//! The leader grants a lease for each trial, named by its *fence*, a number that grows with every
+//! grant. The agent queues the trial, has the daemon run it, and keeps the outcome until the leader
+//! answers. It does not retransmit after a timeout: after any fault it reconnects, and its *hello*
+//! lists every fence that it holds. The numbered lease rules are in `docs/concepts/leases.md`.
 
 mod hello;
 mod outbox;
@@ -125,6 +130,7 @@ impl Agent {
 
         self.check_residents(out);
         self.send_outbox(out);
+        // Take a new id only after everything held under the old one has been reported.
         if self.is_stale && self.fences.is_empty() && !self.is_rejoining {
             self.is_rejoining = true;
             out.push(AgentOutput::Rejoin);
@@ -218,6 +224,7 @@ impl Agent {
             self.exclusive_deadline = ExclusiveDeadline::Unlimited;
         }
         let mut stream = Stream::open(number, local_session, self.now.boot);
+        // The leader starts its checksum from the running trials in the hello, so do the same.
         for (fence, lease) in self.fences.iter_mut() {
             lease.start_reported = lease.is_running();
             if lease.start_reported {
@@ -230,6 +237,7 @@ impl Agent {
             stream.send(FromWorker::Hello(Box::new(hello)), out);
         }
         self.stream = Some(stream);
+        // A local session gets no hello response, which would otherwise trigger the reports.
         if local_session.is_some() {
             self.report_ended();
         }
@@ -290,6 +298,8 @@ impl Agent {
     /// Extends the exclusive deadline after a heartbeat sent at `sent_at` was acknowledged.
     /// Acknowledgements of earlier heartbeats change nothing.
     fn extend_exclusive_deadline(&mut self, sent_at: BootTime, out: &mut Vec<AgentOutput>) {
+        // Count from the sending, so that a delayed answer cannot extend the deadline beyond what
+        // the leader assumes.
         let until = sent_at + EXCLUSIVE_LEASE_TIME;
         let is_later = match self.exclusive_deadline {
             ExclusiveDeadline::NotGranted => true,
@@ -391,6 +401,8 @@ impl Agent {
             return;
         }
 
+        // This lease supersedes the earlier ones of the trial. If one of those still has a process,
+        // the new lease is parked until that is gone.
         for older in others {
             self.return_queued(older);
         }
@@ -426,6 +438,7 @@ impl Agent {
             if let Some(function) = lease.resident {
                 self.residents.touch(function, self.now.boot);
             }
+            // Keep only the fences that may have records on disk to delete.
             lease.is_recorded
         });
         if !fences.is_empty() {
@@ -532,11 +545,12 @@ impl Agent {
             return;
         };
         match stopping {
+            // The process was killed for losing its lease, so its exit says nothing about the step.
             Some(StopCause::NotLeased) => {
                 self.transition(fence, LeasePhase::Gone { started: true });
                 return;
             }
-            // Even if it exits 0 on TERM, since its work may be half done.
+            // A cancelled process may exit with 0 on TERM although its work is half done.
             Some(StopCause::Cancelled) => outcome.status = TrialStatus::Cancelled,
             None => {}
         }

@@ -1,4 +1,7 @@
 //! The fence table: every lease that this worker has seen and the leader has not yet answered.
+//!
+//! A fence is the number of a lease. One trial can have several here, for example when its lease
+//! expired during a network outage and was granted again while the first process still runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +24,7 @@ pub(crate) struct TrialKey {
 
 impl TrialKey {
     pub fn new(run: RunNo, path: Arc<str>) -> Self {
+        // FNV-1a. Collisions are harmless, because the run and the path are compared too.
         let seed = 0xcbf2_9ce4_8422_2325 ^ run.0;
         let mix = |sum: u64, byte: u8| (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         TrialKey {

@@ -1,4 +1,7 @@
 //! The worker's end of one lease stream: message numbers, heartbeats, and the silence timeout.
+//!
+//! Each heartbeat carries the message counts and a checksum of the running trials, by which the
+//! leader detects that the two ends disagree. The remedy is always a new stream and a new hello.
 
 use std::collections::VecDeque;
 
@@ -73,10 +76,12 @@ impl Stream {
         let is_next = message.sequence == self.received + 1;
         let is_hello_response = matches!(message.message, ToWorker::HelloResponse(_));
         self.received = message.sequence;
+        // The first message must be the hello response, and no later one may be.
         is_next && is_hello_response != self.is_established()
     }
 
     pub fn send(&mut self, message: FromWorker, out: &mut Vec<AgentOutput>) {
+        // The hello is message 0.
         if !matches!(message, FromWorker::Hello(_)) {
             self.sent += 1;
         }

@@ -1,4 +1,8 @@
 //! A tenant's access to the cluster's blob store: direct if possible, else through the coordinator.
+//!
+//! A tenant is the part of the worker that runs one namespace. Its staging threads call this
+//! blocking `RemoteStore`. Only the content of blobs can go directly to a shared bucket or
+//! directory; cache entries and checkpoint commits always go to the coordinator.
 
 use std::fs::File;
 use std::io;
@@ -84,6 +88,8 @@ impl ClusterStore {
         self.runtime.block_on(async {
             if let Some((_, mut service)) = open {
                 match work(service.clone()).await {
+                    // The error may come from the store. Reconnect only if a trivial call shows
+                    // that the coordinator itself does not answer.
                     Err(error)
                         if is_transient(&error)
                             && service.get_store(v1::GetStoreRequest {}).await.is_err() => {}
@@ -243,6 +249,7 @@ impl RemoteStore for ClusterStore {
         self.with_service(async |mut service| {
             if let Some(shared) = self.current_store(&mut service).await? {
                 let fetched = match &failure {
+                    // Still the store that has just failed, so do not download again.
                     Some((url, fetched)) if *url == shared.url() => fetched.clone(),
                     _ => shared.fetch(store, &missing()).await,
                 };
@@ -421,6 +428,7 @@ async fn put_blobs(
     let sent = service
         .put_blobs(tokio_stream::iter(chunks(files, read_error.clone())))
         .await;
+    // A local read error cuts the stream short, so it takes precedence over the server's answer.
     match lock(&read_error).take() {
         Some(error) => Err(Error::storage("read", store.root(), &error)),
         None => sent.map(|_| ()).map_err(|status| from_status(&status)),

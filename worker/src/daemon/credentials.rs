@@ -28,6 +28,7 @@ pub fn load_or_join(
         Ok(Some(given)) => given.join_token(),
         _ => Ok(None),
     };
+    // A worker that has joined needs no token, so a missing or invalid one is not an error here.
     if path.exists() {
         return Ok(match token {
             Ok(Some(token)) if is_new(&token, &path)? => match join(endpoints, &token, &path) {

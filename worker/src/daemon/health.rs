@@ -1,4 +1,8 @@
 //! The health check of a worker daemon: the free space of its data directory.
+//!
+//! The daemon's loop calls this, and must not block. So a shortage is handled over several calls:
+//! evict caches, measure again, report the worker as unhealthy, and search on a thread for a step
+//! that is filling the disk.
 
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -87,6 +91,7 @@ impl HealthCheck {
     fn conclude(&mut self, driver: &mut WorkerDriver) {
         let found = self.find_fault();
         if let Some(search) = self.search.take_if(|search| search.is_finished()) {
+            // The search takes a while. If the disk has recovered meanwhile, spare the step.
             if found.is_some()
                 && let Ok(Some(culprit)) = search.join()
             {

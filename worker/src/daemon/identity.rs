@@ -1,4 +1,8 @@
 //! The durable identity of a worker daemon: its id, and one incarnation for each start.
+//!
+//! An *incarnation* is a start counter and a nonce. The upper half of the nonce is the *records
+//! epoch*, which stays the same for as long as the worker's records of started trials are known to
+//! be complete.
 
 use std::fs::{self, File};
 use std::io;

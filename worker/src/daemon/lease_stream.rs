@@ -1,4 +1,8 @@
 //! The lease stream to the coordinator, which is reopened whenever it ends.
+//!
+//! Leases arrive and outcomes leave on this bidirectional gRPC stream. The async tasks here turn it
+//! into `DaemonEvent`s for the daemon's synchronous loop. Streams are numbered, so that a late
+//! event of an old stream is not applied to its successor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -96,7 +100,8 @@ async fn stop_on_signal(preemption: Arc<Preemption>, events: Sender<DaemonEvent>
     };
     loop {
         let event = tokio::select! {
-            // When PID 1 of a container exits, all other processes are killed.
+            // SIGTERM normally leaves the steps to the next daemon. They cannot outlive PID 1,
+            // though, so in that case stop them gracefully.
             _ = terminate.recv() => match std::process::id() {
                 1 => DaemonEvent::Stop,
                 _ => DaemonEvent::Detach,

@@ -1,4 +1,8 @@
 //! Uploads this worker's log segments, so that task output outlives the worker.
+//!
+//! A *segment* is a file that holds the output of many attempts. Each coordinator reports how many
+//! bytes of each segment it has, and the upload resumes there. The same stream carries the host's
+//! fault to the coordinator, and notices of removed runs back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -191,6 +195,7 @@ impl Upload {
         loop {
             let mut data = vec![0; UPLOAD_CHUNK_BYTES];
             let length = file.read_at(&mut data, offset)?;
+            // The read may end in the middle of a chunk. Leave that chunk for the next message.
             let chunks = complete_chunks(&data[..length]).map_err(io::Error::other)?;
             data.truncate(chunks.last().map_or(0, |(_, range)| range.end));
             if data.is_empty() {

@@ -1,4 +1,8 @@
 //! The worker daemon: joins a coordinator, runs leased trials, and reports their outcomes.
+//!
+//! One synchronous loop receives network events and signals from `lease_stream`, passes them to the
+//! `WorkerDriver`, and sends the driver's messages back. An *ephemeral* worker is one with
+//! `--exit-when-idle` or `--max-lifetime`, such as those of the autoscaler.
 
 mod arguments;
 mod cluster_store;
@@ -247,6 +251,7 @@ impl Daemon {
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
 
+            // Take everything that has arrived, so that one tick handles it as a batch.
             for event in first.into_iter().chain(events.try_iter()) {
                 match event {
                     DaemonEvent::Opened(stream, sender) => {

@@ -1,4 +1,8 @@
 //! Purges the local data of runs that a coordinator has removed.
+//!
+//! Removals are numbered. `log_upload` calls this to fetch and apply them in order; asking for the
+//! one after N confirms N. Logs are purged here, and other files by the tenant (the part of the
+//! worker that runs the namespace).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -95,6 +99,7 @@ impl Removals {
             tokio::task::spawn_blocking(move || purge_output(&segments, &removal))
                 .await
                 .map_err(|error| Error::new(Code::Internal, error.to_string()))??;
+            // No removal is left. The response may still have had a cutoff for old logs.
             if number == 0 {
                 return Ok(true);
             }
@@ -108,6 +113,7 @@ impl Removals {
     /// Removes everything except log output. Returns false if some data could not be removed yet.
     async fn purge(&mut self, number: u64, namespace: Namespace, blobs: Vec<Digest>) -> bool {
         let (mut purge, timeout) = match self.unfinished.take() {
+            // The tenants were asked already. Only check for their answers.
             Some(purge) if purge.number == number => (purge, Duration::ZERO),
             _ => {
                 let (reply, answers) = oneshot::channel();

@@ -2,6 +2,9 @@
 //!
 //! The unconfined tenant lives in the data directory itself. The others, including a confined
 //! `default`, have the same layout in `namespaces/NAME`.
+//!
+//! A *tenant* is the part of a worker that runs the steps of one namespace. It is *confined* if its
+//! steps are sandboxed to keep namespaces apart (see `confinement`).
 
 use std::ffi::OsString;
 use std::os::unix::fs::lchown;
@@ -248,6 +251,7 @@ pub fn stop_tasks(root: &Path) -> Result<(), Error> {
         .and_then(|adopted| adopted.adopt(|_| ()));
     match adopted {
         Ok(supervisor) => supervisor.shut_down(TERMINATION_GRACE_PERIOD.as_std()),
+        // No supervisor answers, so find and kill its processes directly.
         Err(_) => {
             leftovers.sweep();
         }

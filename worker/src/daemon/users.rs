@@ -1,4 +1,8 @@
 //! The user of each namespace: the one that the operator names, or an ID of its own.
+//!
+//! File permissions keep namespaces apart, so no two may share a user ID, even on different workers
+//! of one host. A worker *claims* an ID by creating a symbolic link, named after the ID, to the
+//! namespace's directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -235,6 +239,7 @@ fn claim(
     let candidates = earlier.into_iter().chain(start..=last).chain(first..start);
     for uid in candidates.filter(|uid| !taken.contains(uid)) {
         let link = claims.join(uid.to_string());
+        // Creating a link is atomic. If it exists, its target says whether the claim is ours.
         match symlink(root, &link) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => created.and_then(|()| fs::File::open(claims)?.sync_all())?,

@@ -1,5 +1,9 @@
 //! The messages between the driver and the thread of a tenant, which share nothing else that a step
 //! can hold up. No lock here is held during I/O.
+//!
+//! A tenant runs the trials of one namespace. Its mailbox is a list and not a channel, so that the
+//! driver can take requests back from a tenant that is stuck. The count of turns serves as the
+//! tenant's heartbeat.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};

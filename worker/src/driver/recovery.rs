@@ -1,4 +1,8 @@
 //! The leases that an earlier daemon has left in the directory of a tenant.
+//!
+//! After a restart, each trial in the records has finished, is still running under the old
+//! supervisor (*adopted*), or is gone, with any remaining processes killed (*swept*). The driver
+//! gives this list to the agent before it connects to a coordinator.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -115,6 +119,7 @@ fn recovered_lease(
                 | ExitCause::Deadline => None,
             },
         },
+        // Even without a recorded process: the daemon may have died before it saw the start.
         (None, None) => RecoveredState::Gone { started: true },
     };
 

@@ -1,5 +1,9 @@
 //! Makes room for a trial whose memory, GPUs or other resources the idle resident processes of other
 //! tenants may hold. It is bookkeeping only: tenants report what they hold, and are sent requests.
+//!
+//! A *resident* process stays alive between trials, but then has no lease, so the coordinator
+//! considers its resources free. If one holds 6 GB of a worker's 8 GB and another tenant
+//! (namespace) is leased 4 GB, the new trial must wait until that process has exited.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -158,6 +162,7 @@ impl Room {
         if let Some((tenant, amount)) = holders.max_by_key(|(_, amount)| *amount) {
             let amount_max = amount.saturating_sub(excess);
             let asked = self.asked.entry(tenant.clone()).or_default();
+            // This runs at every tick. Repeat a request only if it has become stricter.
             if asked
                 .get(resource)
                 .is_none_or(|earlier| amount_max < *earlier)

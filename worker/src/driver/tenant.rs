@@ -2,6 +2,9 @@
 //!
 //! It has its own directory, supervisor, threads and caches, and knows nothing of other tenants.
 //! Its state belongs to one thread, which has its rights and may block on whatever a step controls.
+//!
+//! A trial is admitted, prepared by `Stages` (workspace and inputs), run by the `TrialRunner`, and
+//! *published* by `Stages` (its files are stored). Then its outcome goes to the driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -278,7 +281,8 @@ impl Tenant {
         self.settle_inputs()?;
         self.report();
 
-        // A lost tenant finds its stops here, before it starts anything.
+        // Read all requests before starting anything. If this thread was stuck for long, the driver
+        // has given up its trials and queued a stop for each.
         let mut exit = None;
         for request in self.mailbox.take() {
             if let Some(requested) = self.handle(request)? {
@@ -401,6 +405,8 @@ impl Tenant {
     fn settle_inputs(&mut self) -> io::Result<()> {
         let mut inputs = std::mem::take(&mut self.inputs);
         for input in &mut inputs {
+            // A step that died because the host is being taken away has not failed. Return its
+            // lease, without an outcome.
             if let AgentInput::ProcessEnded(Outcome { fence, status, .. }) = input
                 && let Some(preemption) = &self.host.preemption
                 && preemption.caused(status)
@@ -593,15 +599,17 @@ impl Tenant {
             self.inputs.push(AgentInput::ProcessEnded(outcome));
             return Ok(());
         };
+        // A process that the step left behind could still write to the workspace.
         if let Some(workspace) = &mut ended.workspace {
             workspace.is_reusable = !self.runner.supervisor.may_have_orphans();
         }
 
         let fence = outcome.fence;
-        // A cancelled trial is here for one try at saving its checkpoint.
+        // A cancelled trial is published only to save its checkpoint, so it is not abandoned below.
         let is_cancelled = outcome.status == TrialStatus::Cancelled;
         self.stages.publish(outcome, ended)?;
-        // Its process ended before the stop arrived, which must not wait for the store.
+        // The process ended just before a stop reached it. Abandon the upload, so that the stop
+        // does not have to wait for the store.
         if self.stopping.contains(&fence) && !is_cancelled {
             self.inputs.extend(self.stages.abandon(fence));
         }
@@ -627,6 +635,8 @@ impl Tenant {
                     self.requests.starts.push(start);
                 }
                 StagedTrial::Prepared(StartTrial { fence, .. }, Err(error)) => {
+                    // If the host or the store is at fault, the trial is returned. Any other error
+                    // fails the step.
                     if is_staging_failure(&error) {
                         let reason =
                             error_text("cannot fetch input files", &error).replace('\n', "; ");

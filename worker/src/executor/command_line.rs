@@ -1,4 +1,8 @@
 //! The command line of a task: its program, its arguments, and the shell around a script.
+//!
+//! A *launcher* is a program that is put in front of the command and runs it. Each wraps what was
+//! built so far, so they run in the reverse order of the code: the builder of the virtual
+//! environment, the terminal redirection, the executor's launcher, the tracer.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;

@@ -130,6 +130,8 @@ impl TrialFiles {
                     .into_iter()
                     .filter_map(|entry| entry.ok()?.metadata().ok());
                 for file in files.filter(|file| !file.is_dir() && is_new(file)) {
+                    // Count allocated blocks, since files may be sparse, and divide them among hard
+                    // links.
                     total.bytes += file.blocks() * 512 / file.nlink().max(1);
                     total.files += 1;
                 }

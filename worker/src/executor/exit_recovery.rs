@@ -24,6 +24,7 @@ pub fn recover(
     listener: &mut Listener,
 ) {
     let path = config.root.join(UNREAD_FILE);
+    // First pass: find the trials that started and ended by themselves.
     let mut started_fences = BTreeSet::new();
     let mut exited_fences = BTreeSet::new();
     unread_file::read(&path, |event| match event {
@@ -35,6 +36,7 @@ pub fn recover(
         }
         _ => {}
     });
+    // Register those that can be recovered as running again.
     exited_fences.retain(|fence| {
         let Some(trial) = open.get(fence).filter(|trial| trial.outcome.is_none()) else {
             return false;
@@ -63,6 +65,7 @@ pub fn recover(
         shared.logs.start(*fence);
         true
     });
+    // Second pass: replay their events, so that the listener builds outcomes as usual.
     unread_file::read(&path, |event| {
         let (Event::Started(Started { fence, .. })
         | Event::Output {

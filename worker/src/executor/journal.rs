@@ -130,6 +130,7 @@ impl Journal {
 
         let file = AtomicFile::write(path, &bytes, Durability::None)?;
         let length = bytes.len() as u64;
+        // Leave room to grow, or a large set of running trials would be rewritten at every start.
         let compact_at = FILE_BYTES_MAX.max(2 * length);
         Ok(Journal {
             path: path.to_owned(),

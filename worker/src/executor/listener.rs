@@ -1,4 +1,9 @@
 //! The listener: turns events of the supervisor into reports for the agent.
+//!
+//! It runs on the thread that reads the supervisor's socket. It appends output to the logs, and at
+//! an exit reads the step's outputs and decides its status. The trial is then finished, needs
+//! *publishing* (its files must be stored first), or is *returned* to the coordinator without an
+//! outcome.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -64,7 +69,8 @@ impl Listener {
             let mut reports = self.handle(message);
             let is_full = self.shared.backlog.is_full();
             if is_full {
-                // Only trials that were reported can make room.
+                // End the batch early. The backlog shrinks only when reported trials are published,
+                // so waiting with unsent reports could deadlock.
                 reports.append(&mut self.handle(SupervisorMessage::EndOfBatch));
             }
             if !reports.is_empty() {
@@ -283,7 +289,8 @@ impl Listener {
         running.remove_outputs();
 
         let is_reported_oom = take_report(&mut outputs, code_identity::OUT_OF_MEMORY).is_some();
-        // A kill at a limit is claimed too, so that no other step is blamed for it.
+        // A kill at the step's own memory limit may also raise the kernel's OOM counter. Claim it,
+        // or the next step that dies of SIGKILL would be reported as out of memory.
         let may_be_oom = was_killed(&exit_status) || exited.cause == ExitCause::MemoryLimit;
         let is_oom = if may_be_oom && !is_reported_oom {
             self.shared.oom.claim_kill()
@@ -325,7 +332,7 @@ impl Listener {
             .metrics
             .summarize(logs, &running.returns, &mut verdict.outputs);
 
-        // The last line of a failed attempt is shown as its error.
+        // The last line of a failed attempt is shown as its error, so add no warning after it.
         if !failed {
             running.metrics.report_losses(logs);
         }

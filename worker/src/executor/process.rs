@@ -1,4 +1,9 @@
 //! The process executor: starts leased trials through the supervisor and reports their ends.
+//!
+//! Each tenant has one `TrialRunner`. For a trial, it builds the command line and the environment,
+//! records the start on disk, and only then sends it to the supervisor, so that the next daemon
+//! knows what may be running. Exits come back through `listener`. Trials are keyed by *fence*, the
+//! unique number of their lease.
 
 mod adopt;
 mod config;
@@ -132,6 +137,7 @@ impl TrialRunner {
     ) -> io::Result<Self> {
         let journal = config.root.join(journal::FILE);
         let records_path = config.root.join(trial_records::FILE);
+        // Read what the previous supervisor and daemon left, and kill their processes.
         wait_for_unread_file(&config.root);
         let starts = journal::read(&journal).map_err(with_path(&journal))?;
         let mut leftovers = Leftovers::read(&records_path).map_err(with_path(&records_path))?;
@@ -146,6 +152,7 @@ impl TrialRunner {
             cgroups.parents().remove_abandoned();
         }
 
+        // Start new records, carrying over the trials that are not acknowledged yet.
         let mark = SupervisorMark::random()?;
         let mut hello = RequestBatch::default();
         let python = config.install_python()?;
@@ -169,6 +176,7 @@ impl TrialRunner {
         trials.gpus.update_claims();
         let shared = Shared::new(trials, logs, config.limits.clone());
         let mut listener = Listener::new(shared.clone());
+        // Before the new supervisor starts, which replaces the file of unread events.
         exit_recovery::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
         let program = &config.supervisor_binary;
         let on_disconnect = &config.on_disconnect;
@@ -320,6 +328,7 @@ impl TrialRunner {
         }
 
         let requested_count = requested.len();
+        // Only steps with guarantees need their start to survive a power failure.
         let is_durable = starts.iter().any(|start| !start.task.guarantees.is_none());
         let segment = self.shared.logs.current();
         let journaled = trials.journal_starts(starts, segment);
@@ -446,6 +455,7 @@ impl TrialRunner {
         let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
             .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::NOKEY))?;
 
+        // The memory is freed when other trials end, so this is no failure of the step.
         if !self.secret_caches.has_room_for_masks(&secrets) {
             return Err(StartRefusal::Returned(None));
         }
@@ -516,6 +526,8 @@ impl TrialRunner {
             prepared.map_err(|error| StartRefusal::parameters_failed(start.fence, &error))?;
 
         let additions = &mut environment.additions;
+        // Values from `pass_env`, such as `LD_PRELOAD`, must affect only the command, and not our
+        // launchers in front of it.
         if plan.line.has_launcher {
             additions.extend(&environment.passed.deferred());
         } else {
@@ -706,6 +718,7 @@ impl TrialRunner {
             fence: fence.0,
             grace_us,
         }));
+        // A step can suspend its supervisor with SIGSTOP, which would then never read the request.
         self.supervisor.resume();
     }
 

@@ -299,6 +299,7 @@ impl Residents {
     fn release_idle(&mut self, is_selected: impl Fn(GroupKey, &Group, &ProcessSet) -> bool) {
         for (key, group) in &mut self.groups {
             let is_released = |set: &ProcessSet| set.trials == 0 && is_selected(*key, group, set);
+            // In descending order, so that a removal does not shift the remaining indices.
             let selected: Vec<usize> = (0..group.sets.len())
                 .rev()
                 .filter(|index| is_released(&group.sets[*index]))
@@ -324,7 +325,8 @@ impl Residents {
             (name, value.raw_json()).hash(&mut hasher);
         }
 
-        // The placeholders are already replaced, so the items of one step may differ in `env`.
+        // Placeholders are already replaced, so the items of a map may differ in `env`. Use that of
+        // the first item for all of them, or each would need a process of its own.
         if !environment.env.is_empty() {
             let step = (start.name.run, wildcard_path(&start.name.path));
             let first = self.step_variables.entry(step).or_insert_with(|| {

@@ -1,4 +1,7 @@
 //! The trials of one supervisor, shared between the executor and its listener.
+//!
+//! The tenant's thread adds a trial when it requests the process, and the listener's thread removes
+//! it at the exit. A third thread copies the metrics of running trials to their logs.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;

@@ -1,4 +1,8 @@
 //! The interpreters of a host: which one a step uses, and what it says about itself.
+//!
+//! This finds the Python version and packages that are recorded with an attempt. Running the
+//! interpreter to ask (a *probe*) is slow, so the answer is cached on disk, keyed by everything
+//! that selects an interpreter.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder};
@@ -181,6 +185,7 @@ impl Interpreter {
         let mut parts = vec![program.as_os_str().as_bytes().to_vec(), PROBE_SCRIPT.into()];
         let value = |name| self.variable(name, location).unwrap_or_default();
         parts.extend(SELECTORS.map(|name| value(name).as_bytes().to_vec()));
+        // A shim of pyenv, asdf or mise stays the same while version files redirect it.
         if bin.ends_with("shims") {
             let top = if location.is_copy {
                 location.project

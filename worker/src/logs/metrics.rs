@@ -209,6 +209,8 @@ impl Follower {
         let now = clock::wall();
         let mut buffer = Vec::new();
         while self.offset < end {
+            // Past the limit only the last values are kept, so jump to the end. The jump may land
+            // inside a line, whose rest is skipped.
             if self.is_full() && end - self.offset > TAIL_BYTES {
                 self.offset = end - TAIL_BYTES;
                 self.is_skipping = true;
@@ -252,7 +254,8 @@ impl Follower {
                 .ok()
                 .and_then(|fields| record_of(fields, now)),
             None => {
-                // Splitting would break up a secret that contains a space.
+                // Mask before splitting into words, which would break up a secret that contains a
+                // space.
                 let masked = self.masks.as_ref().map(|masks| masks.mask_str(line));
                 parse_words(masked.as_deref().unwrap_or(line))
                     .and_then(|words| record_of(words, now))

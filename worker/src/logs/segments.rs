@@ -157,6 +157,7 @@ impl LogStore {
             .attempts
             .get(&fence)
             .map_or(0, Attempt::position);
+        // A position ahead of ours is a gap in the log, and one behind ours is a repetition.
         text.omitted_bytes += position.saturating_sub(expected);
         let repeated = usize::try_from(expected.saturating_sub(position)).unwrap_or(usize::MAX);
         if repeated == 0 {
@@ -200,7 +201,8 @@ impl LogStore {
         let mut omitted = text.omitted_bytes;
         inner.unwritten += text.bytes.len();
         if inner.unwritten >= PENDING_BYTES {
-            // The supervisor resends only a bounded amount to the next daemon.
+            // Bound what is only in memory: if this daemon dies, the supervisor can resend only a
+            // limited amount to the next one.
             inner.flush();
         }
 
@@ -698,7 +700,8 @@ impl LogStore {
             let is_old = fs::metadata(&path)?.modified()? < time;
             if is_old && !inner.open.get(&number).is_some_and(Segment::is_in_use) {
                 inner.open.remove(&number);
-                // New output never goes into a segment that a coordinator knows as longer.
+                // Do not reuse the number. A coordinator remembers the old segment's length, and
+                // the upload would resume from there.
                 inner.current = inner.current.max(number + 1);
                 fs::remove_file(path)?;
             }

@@ -30,6 +30,7 @@ impl Tail {
         self.last_stream = Some(stream);
         self.bytes
             .extend_from_slice(&bytes[bytes.len().saturating_sub(RETAINED_BYTES)..]);
+        // Trim only at twice the size, so that the bytes are not moved at every push.
         if self.bytes.len() > 2 * RETAINED_BYTES {
             self.bytes.drain(..self.bytes.len() - RETAINED_BYTES);
         }

@@ -1,4 +1,8 @@
 //! A step's claim to its paths, and the decision whether it is granted. The decision does no I/O.
+//!
+//! `path_locks` calls this with the claims of all runs in a directory. Runs can be nested, which
+//! allows a deadlock: steps A and B hold `a` and `b`, and each starts a run that needs the other's
+//! path.
 
 use std::collections::BTreeSet;
 

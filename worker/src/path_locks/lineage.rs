@@ -1,4 +1,7 @@
 //! The processes and steps inside which this process runs.
+//!
+//! A step can call `dagmar run` itself. The nested run must not wait for the paths that this step
+//! holds, so each claim to paths records its lineage.
 
 use std::fs;
 

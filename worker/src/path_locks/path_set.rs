@@ -1,4 +1,8 @@
 //! The paths that a pattern of `get` or `put` can match, and whether two patterns can share one.
+//!
+//! The test is conservative, since a false overlap only makes a step wait. It compares the literal
+//! text before the first wildcard and after the last: `out/*.csv` and `out/*.json` are disjoint,
+//! while `out/a*` and `out/*b` overlap.
 
 use std::path::{Component, Path, PathBuf};
 

@@ -1,4 +1,8 @@
 //! What a worker keeps for each running attempt: its scratch directory and the inputs that it uses.
+//!
+//! An `Attempt` is shared by the threads that prepare and publish a trial, the executor, and the
+//! socket on which the step asks for data. While it exists, its inputs cannot be evicted. Attempts
+//! are keyed by *fence*, the unique number of their lease.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, DirBuilder};

@@ -1,4 +1,8 @@
 //! Catalog `put`: stores the files that match a task's patterns.
+//!
+//! This runs after the step's process has ended. Files are staged in the local blob store, and each
+//! pattern yields an output that refers to one file or to a *tree* (a stored directory). The step
+//! controls these paths, so they are opened with its rights.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -126,6 +130,7 @@ impl<'a> OutputWriter<'a> {
             let mut has_match = false;
             for directory in step.preserved.into_iter().chain([step.directory]) {
                 let is_preserved = directory != step.directory;
+                // A preserved link is only needed if the step has deleted the original.
                 let is_skipped = |Match { path, found }: &Match| {
                     if is_preserved {
                         *found != Found::File || step.directory.join(path).exists()
@@ -168,6 +173,7 @@ impl<'a> OutputWriter<'a> {
         step: &PutSource<'_>,
         is_hash_only: bool,
     ) -> Result<Option<OutputValue>, Error> {
+        // Two matches are enough to tell a single file from a tree.
         let head: Vec<Match> = matches.by_ref().take(2).collect::<Result<_, _>>()?;
         if let [Match { path, found }] = &head[..]
             && *found == Found::File
@@ -294,6 +300,7 @@ impl<'a> OutputWriter<'a> {
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         let previous = PreviousTree::of(store, base);
         previous.offer(&mut writer);
+        // Secrets in file names are masked in the tree. Keep the real names to reopen the files.
         let mut masked = HashMap::new();
         for found in matches {
             let Match { path, found } = found?;
@@ -384,7 +391,8 @@ struct PreviousTree<'a> {
 impl<'a> PreviousTree<'a> {
     fn of(store: &'a BlobStore, base: &Path) -> Self {
         let name = Digest::of(base.as_os_str().as_encoded_bytes()).to_string();
-        // A fixed number of pointers needs no cleanup.
+        // Three hex digits allow 4,096 pointers, so they need no cleanup. A collision only costs
+        // reuse.
         PreviousTree {
             store,
             pointer: store.root().with_file_name("trees").join(&name[..3]),

@@ -190,6 +190,8 @@ fn serve(
         Ok(()) => reply(stream, &json!({ "end": true }), None),
         Err(Failure::Connection(error)) => Err(error),
         Err(Failure::Data(error)) => {
+            // The function has not been called yet and the host is at fault, so the trial will be
+            // returned instead of failed. See `Stages::observe`.
             if matches!(subject, Subject::Argument(_)) && is_staging_failure(&error) {
                 session
                     .attempt

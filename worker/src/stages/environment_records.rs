@@ -141,6 +141,7 @@ impl Attempts {
         let recording = attempt.environment.get_or_init(|| new(source)).clone();
         recordings.insert(key, recording.clone());
 
+        // Without a free thread, `publish_environment` does the work when the step has ended.
         let has_room = |holders: &[_]| holders.len() < RECORDING_THREADS_MAX;
         let Ok(slot) = workspaces.recordings.threads.take(start.fence, has_room) else {
             return;

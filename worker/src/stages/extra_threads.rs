@@ -1,5 +1,8 @@
 //! Extra threads for the stages, so that one submitter's huge file or slow secret command does not
 //! stop the steps of everybody else.
+//!
+//! The stages (preparing and publishing trials) normally share a small fixed pool. `Stages::poll`
+//! calls this to add a temporary thread whenever the queue stops moving.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -31,6 +31,8 @@ impl Workspaces {
         let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
         let mut trees = Vec::from_iter(trace.and_then(|trace| trace.written_files));
         if !artifacts.is_empty() {
+            // The coordinator registers only trees, so list all artifacts in one. Their content was
+            // uploaded when they were published, and only the listing is new.
             let mut writer = OutputWriter::new(self.store()?);
             let all =
                 tree::overlay(self, &artifacts, Path::new(""))?.store_listing(writer.blobs()?)?;

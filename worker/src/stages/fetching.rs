@@ -63,6 +63,7 @@ impl Fetches {
         let mut wanted: HashSet<Digest> = blobs.into_iter().filter(&is_missing).collect();
         while !wanted.is_empty() {
             let claim = self.claim(&mut wanted);
+            // Check again: another thread may have fetched some while this one waited.
             let missing: Vec<Digest> = claim.blobs.iter().copied().filter(&is_missing).collect();
             if !missing.is_empty() {
                 fetch(&missing)?;
@@ -115,6 +116,7 @@ impl Workspaces {
         }
 
         let cache_disk = self.usable_disk(store.root())?;
+        // On one disk, the blobs and their unpacked copies have to fit together.
         if cache_disk.is_same(&target) {
             cached.add(std::mem::take(&mut files));
         }
@@ -123,6 +125,7 @@ impl Workspaces {
             return Ok(());
         }
 
+        // Evict unpacked copies before blobs, which would have to be downloaded again.
         self.clear_spare_copies();
         self.inputs
             .evict(cached.bytes.saturating_sub(cache_disk.free.bytes));

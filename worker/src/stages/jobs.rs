@@ -1,4 +1,8 @@
 //! The jobs of the stages, and the loop of the threads that run them.
+//!
+//! `Stages` queues these for the slow work around a process. *Preparing* sets up the workspace,
+//! consults the cache and fetches the inputs. *Publishing* stores the files, the trace and the
+//! checkpoint of a trial that has ended.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -146,6 +150,8 @@ fn prepare(workspaces: &Workspaces, start: StartTrial, lock: Option<PathLock>) -
         Some(workspace) => &workspace.path,
         None => &workspaces.root,
     };
+    // The lookup needs the workspace, but not the `file` and `dir` inputs, so a hit saves their
+    // download.
     if let Some(outcome) = workspaces.cached_outcome(&start, project) {
         workspaces.discard_unneeded_checkpoint(&start);
         return JobResult::CacheHit(outcome, workspace);
@@ -182,6 +188,7 @@ fn publish(
 ) -> JobResult {
     let has_succeeded = outcome.status == TrialStatus::Succeeded;
     if outcome.status != TrialStatus::Cancelled {
+        // Observe first, because publishing may move or rewrite the step's files.
         let recording = workspaces.observe(&outcome, &ended);
         outcome = workspaces.publish(outcome, &ended, is_awaited);
         if let Some(recording) = recording {

@@ -1,4 +1,6 @@
 //! Moves large output values into the blob store, leaving references in the outcome.
+//!
+//! Outcomes go into the coordinator's replicated log, so they have to stay small.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -26,6 +28,7 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
         }
         let digest = Digest::of(output.value.raw_json().as_bytes());
         let reference = reference(digest, bytes);
+        // A reference would save nothing, here or for the smaller values that follow.
         if reference.raw_json().len() >= bytes {
             break;
         }

@@ -488,6 +488,7 @@ impl Stages {
                         }
                         return Some(StagedTrial::Prepared(start, prepared));
                     }
+                    // The trial was abandoned meanwhile, but the job may have registered it again.
                     for scratch in self.workspaces.attempts.release(start.fence) {
                         // The threads run already: one of them has sent this result.
                         let _ = self.jobs.send(Job::Remove(scratch, None));

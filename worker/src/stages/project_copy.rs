@@ -1,4 +1,8 @@
 //! A copy of a project, reused by successive trials as long as none of them modifies its files.
+//!
+//! Unpacking a project for each short trial is slow. So after a trial, `restore` deletes what was
+//! added, and checks by metadata that the rest is untouched. It repairs nothing: a modified copy is
+//! discarded.
 
 use std::collections::HashMap;
 use std::ffi::OsString;

@@ -1,4 +1,9 @@
 //! Steps of a reproduction that return their recorded result instead of running (decision 0065).
+//!
+//! `dagmar reproduce` gives such a step a mode. With `IfUnaffected`, it is replayed only if its
+//! trace shows that nothing it used has changed, and otherwise runs. With `Required` and `Optional`
+//! it never runs; without a recorded result, the first fails and the second succeeds with no
+//! outputs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -199,6 +204,7 @@ impl Workspaces {
             return Ok(recording.clone());
         }
 
+        // Free the old results first, since loading may wait for the memory that they hold.
         *latest = None;
         let recording = Arc::new(Recording {
             results: RecordedResults::load(self, blob)?,
@@ -276,7 +282,7 @@ impl Workspaces {
             };
 
             // The directory was made for this run, so nothing in it can be lost.
-            match Restoration::plan((&writes, &stored), &view, None, &|_, _| true) {
+            match Restoration::plan(&writes, &stored, &view, None, &|_, _| true) {
                 Ok(restoration) => restoration.apply(self, &self.root)?,
                 Err(_) => unrestored.extend(writes.iter().map(|write| write.path.to_string())),
             }
@@ -287,6 +293,7 @@ impl Workspaces {
             .iter()
             .filter_map(|output| Artifact::from_output(&output.key, &output.value));
         let entries = tree::overlay(self, &artifacts.collect::<Vec<_>>(), Path::new(""))?;
+        // Keeps the entries counted against the memory budget after the tree is taken apart.
         let _charge = entries.charge();
         let (stored, lost): (Vec<_>, Vec<_>) = entries
             .into_entries()

@@ -213,6 +213,8 @@ impl Workspaces {
             Some(previous) => {
                 let [from, to] =
                     [&workspace.path, directory].map(|root| task_directory(task, root));
+                // Include the previous trial's patterns, so that its files do not leak into this
+                // one.
                 let patterns: Vec<_> = previous
                     .patterns
                     .union(&patterns)

@@ -1,5 +1,9 @@
 //! Stores the files, directories and objects that a step returns, and leaves references in their
 //! place.
+//!
+//! A path means nothing on the next step's worker, so publishing replaces it. It is recognized
+//! either by a declared `type: file` or `type: dir`, or by a *marker*: a JSON object with which the
+//! Python SDK names a path or a pickle inside a value.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -257,6 +261,7 @@ impl Returner<'_> {
             )));
         }
 
+        // An input that is passed through is stored already.
         if let Some(input) = self.inputs.iter().find(|input| input.path == given) {
             return Ok(input.reference.clone());
         }

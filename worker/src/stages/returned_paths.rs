@@ -1,4 +1,7 @@
 //! Detects attempts that run at the same time, and return a file that both of them write.
+//!
+//! For example, two items of a map run in one directory, and both write and return `out.csv`.
+//! Either may have stored the other's data, so the one that is published second fails.
 
 use std::collections::HashMap;
 use std::sync::Mutex;

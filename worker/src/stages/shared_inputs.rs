@@ -160,6 +160,7 @@ impl SharedInputs {
 
     fn evict_while(&self, is_needed: impl Fn(&Index, u64) -> bool) {
         let mut index = self.index();
+        // An input is unused if only the index refers to it: each `InputGuard` holds a reference.
         let mut unused: Vec<_> = index
             .inputs
             .iter()
@@ -194,6 +195,7 @@ impl SharedInputs {
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let key = entry.file_name().to_string_lossy().into_owned();
             let directory = entry.path();
+            // A temporary path: an earlier daemon was unpacking or deleting it.
             if key.starts_with('.') {
                 trash.push(directory);
             } else if let Some(bytes) = key.split_once('-').and_then(|(_, size)| size.parse().ok())
@@ -241,7 +243,8 @@ impl SharedInputs {
         });
         index.inputs.insert(key, input.clone());
 
-        // The size is only a claim so far, and must not evict everything.
+        // Checked before adding the new size, which is unverified: a forged reference must not
+        // evict everything.
         let is_full = index.bytes > self.bytes_max() || index.inputs.len() > INPUTS_MAX;
         index.bytes = index.bytes.saturating_add(bytes);
         drop(index);
@@ -369,6 +372,8 @@ impl Workspaces {
             generation,
         } = guard;
         let mut state = lock(&input.state);
+        // Another generation means that some step's check has found the input modified. The files
+        // may be intact again by now, but this step may have read the bad ones.
         if state.generation == *generation && self.verify(reference, path, input, &mut state)? {
             return Ok(());
         }
@@ -405,6 +410,7 @@ impl Workspaces {
         let has_newer = scan(path, since, &mut inotify);
         let next_scan = Instant::now() + started.elapsed() * SCAN_INTERVAL_FACTOR;
         if has_newer {
+            // Taken before the comparison, so that the next check sees a write during it.
             let now = self.inputs.now()?;
             if !self.has_content(reference, path, since)? {
                 let trash = self.inputs.discard(input, state);
@@ -489,6 +495,7 @@ impl Workspaces {
         staging: &Path,
     ) -> Result<FileTime, Error> {
         let (tree, into) = self.layout(reference, staging)?;
+        // Keeps the listing counted against the memory budget while the tree is rebuilt below.
         let _charge = tree.charge();
         let has_bucket_files = tree.files().any(|(_, content)| is_in_bucket(content));
         let is_small = input.bytes < SMALL_INPUT_BYTES && !has_bucket_files;
@@ -507,6 +514,7 @@ impl Workspaces {
                 .map_err(|error| Error::storage("write", &path, &error))?;
         }
 
+        // Files with the `ctime` of the current tick would be hashed again at the next check.
         let verified_at = if is_small {
             self.inputs.now()?
         } else {
@@ -563,6 +571,8 @@ impl Workspaces {
     /// entries that remain to be written.
     fn link_large_files(&self, tree: Tree, into: &Path) -> Result<Tree, Error> {
         let store = self.store()?;
+        // Root ignores read-only modes, so its write to an input would change the blob too. That is
+        // acceptable only in a cache, which can fetch the blob again.
         let is_safe = store.is_cache() || !rustix::process::geteuid().is_root();
         if !is_safe || !tree.files().any(|(_, content)| is_linkable(content)) {
             return Ok(tree);

@@ -1,4 +1,7 @@
 //! Unused project copies: prepared ahead of time, or returned by finished trials.
+//!
+//! A trial that does not run in place needs its own copy of the project. With a spare one of the
+//! same code snapshot, that costs a rename instead of unpacking every file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;

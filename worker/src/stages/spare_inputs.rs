@@ -26,6 +26,7 @@ pub fn keep_spare_inputs(run_dir: &Path, store: &Path) -> bool {
         return false;
     }
 
+    // The old spares are then deleted together with the run's directory.
     let _ = fs::rename(&spares, run_dir.join("replaced-spares"));
     let is_new = fs::create_dir(&spares).is_ok();
     for record in records {

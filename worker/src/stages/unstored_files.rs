@@ -1,4 +1,7 @@
 //! Finds files that a task wrote in its workspace but did not store as artifacts.
+//!
+//! These files are lost with the workspace. Publishing adds a note about them to the outcome, so
+//! that a user who forgot `catalog.put` can see why a file is missing.
 
 use std::cmp::Reverse;
 use std::fs;

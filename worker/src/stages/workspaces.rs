@@ -1,4 +1,9 @@
 //! Workspaces: the directories in which trials run, with the blob store and projects behind them.
+//!
+//! A trial runs either *in place*, in the user's project directory, or in a workspace: a private
+//! copy of the project, named after its lease. `Workspaces` is the state that the staging threads
+//! share. `prepare` runs before the process starts, and `publish` stores its files after it has
+//! ended. Sibling modules add further methods.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -256,7 +261,8 @@ impl Workspaces {
             .store()
             .and_then(|store| StoredItems(store).large_value(digest))
         {
-            // The next start fetches the value again.
+            // The value may have been evicted. `Busy` returns the trial instead of failing it, and
+            // its next start fetches the value again.
             Err(error) if self.remote.is_some() && error.code != Code::BadProject => {
                 Err(Error::new(Code::Busy, error.to_string()))
             }
@@ -567,7 +573,8 @@ impl Workspaces {
         let store = self.store()?;
         loop {
             match remote.send(store, blobs) {
-                // The step has done its work, so its files wait like its outcome.
+                // Retry without a limit: an outage of the store must not fail a step that has done
+                // its work.
                 Err(error) if is_transient(&error) && is_awaited.load(Ordering::Relaxed) => {
                     let reason = error_text("cannot upload artifacts", &error);
                     warn!("{reason}; retrying");
@@ -610,7 +617,8 @@ impl Workspaces {
     pub fn evict_caches(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
         lock(&self.projects).clear();
         self.clear_spare_copies();
-        // Inputs can be unpacked again without a download, and may be links to blobs.
+        // Evict inputs first. They can be unpacked again without a download, and removing a blob
+        // frees nothing while an input is a hard link to it.
         self.inputs.evict(bytes);
         self.store()?.evict(bytes, is_idle)
     }

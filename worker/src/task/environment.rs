@@ -2,6 +2,10 @@
 //!
 //! The variables that trials of one scope share are built once and sent to the supervisor once,
 //! under an id. A spawn request then holds only the variables of its own trial.
+//!
+//! A *scope* is the set of parameters that a step sees. Environments are layered: the worker's
+//! base, then the parameters common to a map, then those of one item. Outside of maps, a step may
+//! extend the environment of the step before it.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
@@ -284,6 +288,7 @@ impl Environments {
         let values = start.scope.flatten();
         match parameters::write_file(&values, &self.reader(start), &Value::clone, &mut text) {
             Ok(()) => Ok(Some(text.0)),
+            // `LimitedText` fails only when the text is too long.
             Err(WriteError::Io(_)) => Ok(None),
             Err(WriteError::Value { name, error }) => Err(value_error(start, &name, &error)),
         }
@@ -526,15 +531,16 @@ impl Environments {
         } = inheritance;
         self.insert_paths(start, &mut own_values);
 
-        // Another value of a parameter may be too large for a variable, so a step that sees one does
-        // not extend the environment with the first value.
+        // Do not extend the parent if this step overrides one of its parameters. The new value may
+        // be too large for a variable, and the step would then inherit the old one.
         if let Some(mut parent) = parent
             && !own_values.keys().any(|name| values.contains_key(name))
         {
             let mut entries = Variables::default();
             let fit =
                 self.add_parameter_variables(start, &own_values, &mut parent.budget, &mut entries)?;
-            // Which variables are dropped must not depend on earlier steps, except for items.
+            // If the budget ran out, start again from the base, so that which variables are dropped
+            // does not depend on the previous step. Items of a map always have the same parent.
             if fit || !is_plain {
                 values.extend(own_values);
                 return Ok(ParameterVariables {
@@ -1011,7 +1017,8 @@ fn trial_variables(start: &StartTrial, output: &Path) -> Variables {
 
     entries.set("DAGMAR_FENCE", start.fence.to_string().as_bytes());
     entries.set("DAGMAR_TRIAL", format!("{key}:{}", name.attempt).as_bytes());
-    // After a retry, the same index of a list can hold another item.
+    // The idempotency key includes a hash of the item, because after a retry the same index of a
+    // list can hold another item.
     let items = if start.task.arguments.is_some() && !name.indices.is_empty() {
         Some(parameters::file_text(&start.scope.flatten()))
     } else {

@@ -150,6 +150,7 @@ pub fn outputs(
     returns: &[Return],
     kinds: &ParameterKinds,
 ) -> Result<BTreeMap<String, OutputValue>, BadOutput> {
+    // The file starts as `UNTOUCHED`, so it is empty only after a failed write.
     if exports.is_empty() {
         let reason = "write failed; the disk may be full".to_owned();
         return Err(BadOutput {
@@ -168,6 +169,7 @@ pub fn outputs(
                 continue;
             };
 
+            // `export -p` also lists the parameters that the step was given, which are no outputs.
             if parameters
                 .get(&name)
                 .is_some_and(|value| is_unchanged(value, text))

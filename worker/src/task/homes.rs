@@ -50,7 +50,8 @@ impl RunHomes {
         if let Some(user) = run_as::current() {
             user.chown_tree(&home.0)?;
         }
-        // If a step has made this impossible, that is no fault of the host.
+        // A step can make this fail, as by leaving a file named `tmp`. Ignore that, or it would be
+        // reported as a fault of the host.
         let _ = run_as::impersonate(|| create(&home.0.join(TEMP_SUBDIR)));
         Ok(home)
     }

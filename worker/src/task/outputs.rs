@@ -169,6 +169,7 @@ fn read(
     }
 
     let mut bytes = Vec::new();
+    // One extra byte tells a file at the limit from one above it.
     if let Err(error) = file.take(max_bytes as u64 + 1).read_to_end(&mut bytes) {
         return Err(error_at(format!("cannot read the file: {error}")));
     }
@@ -203,6 +204,7 @@ pub fn read_identities(path: &Path) -> Vec<OutputValue> {
         .ok()
         .flatten()
         .unwrap_or_default();
+    // Parse only the identity lines at the end: what a failed task wrote may be malformed.
     let is_reserved = |line: &[u8]| line.is_empty() || line.starts_with(CODE.as_bytes());
     let lines = content
         .rsplit(|byte| *byte == b'\n')
@@ -330,6 +332,7 @@ fn parse_assignment<'a>(
 ) -> Result<(&'a str, Value), BadOutput> {
     let number = lines.number;
     let bad = |reason: &str| bad_line(number, reason);
+    // The first separator counts, so `shift=1<<4` is a plain assignment.
     let (split_at, heredoc) = match (line.find('='), line.find("<<")) {
         (Some(equals), Some(marker)) if marker < equals => (marker, true),
         (None, Some(marker)) => (marker, true),

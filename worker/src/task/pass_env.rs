@@ -1,4 +1,7 @@
 //! What `pass_env` changes in the environment that a step would otherwise inherit.
+//!
+//! With `pass_env`, a step gets the listed variables with the values that were submitted with its
+//! run, instead of inheriting whatever the shell that started a local worker had.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -67,6 +70,7 @@ impl PassEnvRules {
             for name in &self.withheld {
                 changes.remove(name);
             }
+            // A listed variable without a value must not fall back to the worker's.
             for name in passed.names() {
                 changes.remove(name);
             }
@@ -83,6 +87,7 @@ impl PassEnvRules {
         for (name, value) in passed.values() {
             match (name, provided.get(VIRTUAL_ENV)) {
                 (PYTHON_PATH, _) => changes.set(name, &self.python_path(value, library)),
+                // The step's virtual environment stays ahead of the submitter's.
                 ("PATH", Some(active)) => {
                     changes.set(name, &[active, b"/bin:", value.as_bytes()].concat())
                 }

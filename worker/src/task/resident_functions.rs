@@ -1,4 +1,7 @@
 //! Which trials a resident process can serve (decision 0069).
+//!
+//! A *resident* process stays alive between the trials of a Python function with `reuse`, so that
+//! expensive setup, such as loading a model in a constructor, happens once.
 
 use dagmar_common::graph::{Function, PythonFunction, Task, TaskCommand};
 use dagmar_common::python_objects::EXPRESSION_KEY;
@@ -39,6 +42,8 @@ pub fn process_arguments(task: &Task, scope: &Scope) -> Parameters {
             continue;
         };
         let json = value.raw_json();
+        // An expression can refer to other arguments. Search its text for their quoted names, which
+        // may find too many but misses none.
         if found.insert(name.into(), value.clone()).is_none() && json.contains(EXPRESSION_KEY) {
             pending.extend(names().filter(|name| json.contains(Value::text(name).raw_json())));
         }

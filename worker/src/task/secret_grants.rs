@@ -1,4 +1,8 @@
 //! Which namespace may use which of the secrets that a worker reads with its own rights.
+//!
+//! The operator grants secrets with flags, such as `--secret ml:HF_TOKEN`. The worker advertises
+//! granted variables and files as labels, so that steps are placed where their secrets are, and
+//! enforces the grants again when it reads a secret.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

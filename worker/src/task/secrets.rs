@@ -1,4 +1,8 @@
 //! The secrets of a task: looked up where the task runs, and never persisted.
+//!
+//! The executor calls `look_up` just before a start. A step receives only its own secrets, but
+//! those of other steps are looked up too, so that they are *masked* (replaced by `***`) in its log
+//! and outputs. Slow providers are queried earlier, by `secret_cache`.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -116,6 +120,7 @@ impl TaskSecrets {
         if self.bytes > SECRETS_BYTES_MAX {
             return Err(BadSecret::TooLarge);
         }
+        // A step may print just one field of a secret such as `{"password": "..."}`.
         if value.trim_ascii_start().starts_with(b"{") {
             let parts = serde_json::from_slice(value).map(|json| strings_in(&json));
             for part in parts.unwrap_or_default() {

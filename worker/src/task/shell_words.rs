@@ -1,4 +1,7 @@
 //! A parser for words that a shell has quoted: single quotes, double quotes, backslashes, `$'…'`.
+//!
+//! `exported_variables` uses it to read the output of `export -p`, which dash writes as `export
+//! A='x y'` and bash as `declare -x A="x y"`. Nothing is expanded.
 
 /// The error for a quote without an end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +25,7 @@ impl<'a> Commands<'a> {
 
     fn command(&mut self) -> Result<Vec<Vec<u8>>, Unterminated> {
         let mut words = Vec::new();
+        // None between words, which differs from the empty word `''`.
         let mut word: Option<Vec<u8>> = None;
         while let Some(byte) = self.next_byte() {
             match byte {

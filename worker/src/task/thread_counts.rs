@@ -80,6 +80,8 @@ impl ThreadCounts {
     }
 
     fn add(&self, cpus: u32, entries: &mut Variables) {
+        // Libraries fall back to `OMP_NUM_THREADS`. If the user has set it, our defaults for their
+        // own variables must not override it.
         let count = self.openmp.unwrap_or(cpus).to_string();
         for name in THREAD_COUNTS {
             if !self.chosen.contains(&name) {

@@ -169,6 +169,7 @@ impl<'a> ValueReader<'a> {
             });
         }
 
+        // Waiting for this turn can take long, so the text was dropped first, and is read again.
         let turn = LONG_LIST.wait(&self.namespace);
         let _text_turn = STORED_TEXT.wait(&self.namespace);
         // The budget has been charged for this text already.

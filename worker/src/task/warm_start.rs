@@ -1,4 +1,8 @@
 //! Warm starts of Python functions: which of them are forked, and from which process.
+//!
+//! A *warm* start forks an interpreter that has done its imports already, the supervisor's *fork
+//! server*. A *cold* start executes a new one. Trials share a server if their requests are equal,
+//! so a request must include everything that can affect an import.
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
@@ -166,7 +170,8 @@ impl ColdSteps {
 }
 
 fn may_fork(start: &StartTrial) -> bool {
-    // Another worker may have seen what ended the last attempt.
+    // Retries start cold. Forking may be what broke the last attempt, and if that ran on another
+    // worker, our `ColdSteps` does not know.
     if !runs_directly(&start.task) || start.name.attempt > 1 {
         return false;
     }
@@ -218,8 +223,8 @@ pub(crate) fn version_files(directory: &Path, top: &Path) -> Vec<u8> {
         .collect()
 }
 
-/// The variables of the step alone, and without a value those that hold secrets: the process must
-/// not have them.
+/// What a fork server's environment needs for this task: its `env` is set, and its secrets are
+/// removed, because other steps may share the server.
 fn environment_changes(python: &PythonSdk, task: &Task) -> Variables {
     let mut changes = Variables::default();
     for (name, value) in &task.environment.env {

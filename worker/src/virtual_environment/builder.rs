@@ -1,4 +1,8 @@
 //! The builder: creates a virtual environment and installs its packages, with uv or with pip.
+//!
+//! It runs as the first program of a step, with the step's user, log and time limit, and then
+//! executes the step's command. A *pin* holds the versions that an earlier run recorded, for
+//! reproducing that run.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -158,6 +162,7 @@ impl Builder<'_> {
 
     fn create_with(&self, version: &str) -> Result<(), BuildError> {
         let dir = &self.environment.dir;
+        // Left by an interrupted build, or by a failed try with another version.
         if dir.exists() {
             remove_all(dir).map_err(|error| self.environment.io_error(error))?;
         }
@@ -234,6 +239,7 @@ impl Builder<'_> {
             return Ok(());
         };
 
+        // Find out whether a stale lockfile is the cause, which has a more helpful error.
         let check = self.uv_command(project, &["lock", "--check"]).output();
         if check.is_ok_and(|output| output.status.success()) {
             Err(failure)
@@ -341,6 +347,7 @@ impl Builder<'_> {
             dir.join(HASHES_FILE),
             serde_json::to_vec(&integrity::hashes(dir))?,
         )?;
+        // Written last and atomically, because other steps check for it without the lock.
         AtomicFile::write(&dir.join(VERSION_FILE), &version.stdout, Durability::None).map(drop)
     }
 }

@@ -1,4 +1,8 @@
 //! Detects packages that were removed from an environment, or changed, after it was built.
+//!
+//! Steps share an environment and can write to it, as with `pip uninstall`. The builder saves these
+//! hashes, and a mismatch causes a rebuild. The check is shallow: it catches accidents, not
+//! tampering.
 
 use std::collections::BTreeMap;
 use std::fs;

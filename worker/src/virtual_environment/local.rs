@@ -1,4 +1,8 @@
 //! Packages that a list of requirements names by their paths, such as `./lib` or `-e .`.
+//!
+//! Such a line stays the same when the package changes, so a fingerprint is added to the
+//! environment's identity. It covers the sources of a copied package, but only the location and
+//! metadata of an editable one, whose code is imported in place.
 
 use std::fs;
 use std::io::{self, Read, Seek, SeekFrom};

@@ -62,12 +62,14 @@ pub struct Cgroup {
 
 impl Cgroup {
     pub(crate) fn create(parents: &CgroupParents, fence: u64, limits: Limits) -> io::Result<Self> {
+        // `remove_abandoned` parses the pid from this name to see whether the owner is alive.
         let name = format!("{}-{fence}", std::process::id());
         let memory = limits.memory.map(|_| parents.memory.join(&name));
         let pids = match (&memory, parents.version) {
             (Some(memory), CgroupVersion::V2) => memory.clone(),
             _ => parents.pids.join(&name),
         };
+        // Built before the directories exist, so that `Drop` removes them if a step below fails.
         let cgroup = Cgroup {
             version: parents.version,
             pids,
@@ -193,6 +195,8 @@ fn remove(cgroup: &Path) {
     if fs::remove_dir(cgroup).is_ok() {
         return;
     }
+    // The task may have created nested cgroups. They have to be removed with `rmdir`, children
+    // first: `remove_dir_all` would fail on the control files.
     let mut tree = vec![cgroup.to_owned()];
     let mut next = 0;
     while let Some(parent) = tree.get(next) {

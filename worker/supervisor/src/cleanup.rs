@@ -1,4 +1,9 @@
 //! Cleanup after a task exits: drains its streams, kills its survivors, and reports the exit.
+//!
+//! The *leader* is the main process of a task. A *survivor* is any process of the task that
+//! outlives the leader, such as `server &` in a script. The kernel reparents survivors to the
+//! supervisor, which sees them as *orphans* and attributes each to a task by its process group, its
+//! cgroup, or the fence (the number of the trial's lease) in its environment.
 
 use std::cell::LazyCell;
 use std::collections::HashSet;
@@ -64,6 +69,8 @@ impl Supervisor {
         let Some(process) = self.process(slot) else {
             return false;
         };
+        // A task that is being stopped gets its whole grace period for all of its processes. After
+        // a normal exit, only open pipes are worth waiting for, since they may still carry output.
         let until = process.survivor_deadline(leader_exit);
         let streams_closed = process.streams_closed();
         let stopping = process.is_stopping();
@@ -98,6 +105,7 @@ impl Supervisor {
         };
         let group = pid_of(process);
         if process.mark_survivors_terminated() {
+            // The process group already got TERM, but processes that left the group did not.
             let outside = survivors.iter().filter(|survivor| survivor.group != group);
             for pid in outside.filter_map(|survivor| procfs::to_pid(survivor.pid)) {
                 let _ = rustix::process::kill_process(pid, Signal::TERM);
@@ -152,11 +160,14 @@ impl Supervisor {
             return;
         };
 
+        // A resident process may die just as it is handed a task. If it never read the task, no
+        // user code ran, so the task is reported as not started instead of failed.
         let died_while_idle = process.cause() == ExitCause::Natural
             && process
                 .resident
                 .as_ref()
                 .is_some_and(|resident| resident.has_unread());
+        // The last task of an idle resident process has been reported already.
         if !task.is_idle {
             process.meter.observe(reaped.usage);
             if let Some(cause) = process.cgroup_breach() {
@@ -225,7 +236,8 @@ impl Supervisor {
             .map(pid_of)
             .collect();
         for root in roots {
-            // With `hidepid`, a process that is not dumpable has a pid and nothing else.
+            // With `hidepid`, `stat` fails for a process that is not dumpable. Keep the bare pids,
+            // so that such a process is still killed.
             let members = procfs::tree(root);
             let in_running_group = members
                 .iter()

@@ -1,4 +1,8 @@
 //! The control connection to the daemon, and what happens while there is none.
+//!
+//! With `OnClose::Keep`, tasks survive a restart of the worker daemon. The supervisor buffers their
+//! output and exits, and the next daemon connects to the listening socket and sends `Request::List`
+//! to catch up.
 
 use std::os::fd::OwnedFd;
 
@@ -74,6 +78,8 @@ impl Supervisor {
     /// then the exits that no daemon has acknowledged.
     pub(crate) fn send_task_list(&mut self) {
         if !std::mem::replace(&mut self.has_task_list, true) {
+            // Events have piled up since the last daemon left. Set their output aside and drop the
+            // rest, so that the welcome and the list come first.
             self.outgoing.on_disconnect();
             self.outgoing.unblock();
             self.send_welcome();
@@ -128,6 +134,7 @@ impl Supervisor {
                 continue;
             };
             process.stop(ExitCause::Deadline, now.saturating_add(EXCLUSIVE_GRACE_US));
+            // Once the main process has exited, `clean_up` owns the timer.
             if process.leader_exit().is_none() {
                 let due = task.due();
                 self.tasks.set_timer(slot, due);

@@ -1,4 +1,9 @@
 //! The supervisor's main loop: requests, events, processes, pipes and timers.
+//!
+//! One thread owns all task state and waits on epoll. Starting processes and sampling their usage
+//! can block, so `spawners` and `limit_enforcement` do that on other threads. The daemon names a
+//! task by its *fence*, the unique number of its lease. The loop uses its *slot*, an index into the
+//! task table that is reused once the task has ended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write as _};
@@ -204,7 +209,8 @@ impl Supervisor {
     /// Runs until the daemon is gone, then kills every process that was started.
     pub fn run(mut self) {
         let reason = self.run_loop();
-        // A job that starts from now on would run again, since the file lacks its end.
+        // Cancel first: the exit of a job that started now would be missing from the file of unread
+        // events, so the next daemon would run the job again.
         shutdown::cancel_queued(&mut self);
         if reason == LoopExit::Disconnected {
             self.save_unread();
@@ -243,6 +249,7 @@ impl Supervisor {
             }
 
             let now = clock::boot_us();
+            // Before the events, which may include the exit of a process that was just spawned.
             self.collect_spawned(now);
             for event in events.drain(..) {
                 self.handle_event(event, now);
@@ -250,7 +257,8 @@ impl Supervisor {
 
             self.read_pipes(now);
             self.fire_timers(now);
-            // After all events, so that none of them meets a slot that was reused.
+            // Requests come after the events: a spawn may reuse a free slot, and a stale event for
+            // that slot would then be applied to the wrong task.
             if self.polling.control_ready {
                 self.polling.control_ready = false;
                 if self.read_requests(now).is_err() && !self.on_disconnect(now) {
@@ -303,14 +311,17 @@ impl Supervisor {
 
     fn timeout(&self, now: u64) -> Option<Timespec> {
         let polling = &self.polling;
+        // Spawn threads wake the loop only for urgent results, so poll for the others.
         let finished = self.spawners.is_busy().then_some(now + BUSY_FLUSH_US);
         let orphans = (!self.tasks.is_empty()).then_some(polling.next_orphan_sweep);
+        // Pipes are edge-triggered: epoll does not report again the data that was left unread.
         let readable = (!polling.readable.is_empty() && !self.outgoing.is_full()).then_some(now);
         let exclusive = if self.tasks.has_exclusive() {
             self.spawners.deadline()
         } else {
             None
         };
+        // A deadline in the past would make the loop spin while the tasks are being stopped.
         let deadline = exclusive.filter(|at| *at > now);
         let samples = if self.tasks.is_empty() {
             None
@@ -358,6 +369,7 @@ impl Supervisor {
                 }
             }
             token => {
+                // The inverse of `token()`: the low two bits are a `TaskFd`.
                 let slot = (token >> 2) as u32;
                 match token & 3 {
                     0 => self.on_leader_exit(slot, now),
@@ -434,6 +446,7 @@ impl Supervisor {
         let stop_request = task.stop_request.take();
         self.tasks.set_timer(slot, due);
         self.watch_pipes(slot);
+        // This request arrived during the spawn, when there was no process to signal yet.
         if let Some(stop_request) = stop_request {
             self.request_stop(slot, stop_request, now);
         }
@@ -543,6 +556,7 @@ impl Supervisor {
     }
 
     fn read_pipes(&mut self, now: u64) {
+        // One turn for each pipe, so that a task that never stops writing cannot hold up the loop.
         for _ in 0..self.polling.readable.len() {
             if self.outgoing.is_full() {
                 return;

@@ -4,6 +4,9 @@
 //! `sdk/python/src/dagmar/runtime/forkserver/server.py`. The server forks a task, but this supervisor
 //! releases and monitors it. Only the exit status and the usage come from the server, or from the
 //! kernel if the server is gone.
+//!
+//! Forking saves a task the startup and imports of Python. It is only an optimization: whenever it
+//! is not possible, the task starts *cold*, as an ordinary new process.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::{CStr, CString};
@@ -154,7 +157,7 @@ impl ForkServers {
             return;
         };
 
-        // If it cannot start, the task's cold start reports why.
+        // An error is ignored here: the task then starts cold, and reports its own error.
         if matches!(state, ServerState::SeenOnce)
             && running < FORK_SERVERS_MAX
             && let Ok(server) = start()
@@ -333,7 +336,7 @@ impl ForkServer {
         let mut next = [0; 1];
         let flags = RecvFlags::DONTWAIT | RecvFlags::PEEK;
         let matches = matches!(recv(&self.control, &mut next, flags), Ok((1, _))) && next == [byte];
-        // A reason stays in the socket until the process has ended.
+        // Any other byte starts an error message, which is left for `failure_reason`.
         matches && recv(&self.control, &mut next, RecvFlags::DONTWAIT).is_ok()
     }
 
@@ -374,10 +377,12 @@ impl ForkServer {
             SendFlags::NOSIGNAL,
         )?;
 
-        // So that the death of the other side is noticed here.
+        // Close our copy, or the read below would not see end-of-file if the fork dies.
         drop(child_end);
         send_strings(&channel, &self.fork_request(job, directory))?;
         let pid = receive::<4>(&channel).map(i32::from_ne_bytes)?;
+        // The server runs user code, and this pid is later signalled as a process group. For 1 that
+        // would be `kill(-1)`, which hits every process of the user.
         if pid <= 1 {
             return Err(Errno::INVAL);
         }

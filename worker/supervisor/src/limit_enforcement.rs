@@ -69,7 +69,8 @@ impl Meter {
 
         let limit = self.memory_limit(limits)?;
         let is_above = sample.memory > limit;
-        // Between vfork and exec a process has its parent's memory, which then counts twice.
+        // Between vfork and exec a child shares its parent's memory, which then counts twice. So
+        // kill only after two samples in a row, or if one process alone is above the limit.
         let is_certain = std::mem::replace(&mut self.was_above_memory_limit, is_above)
             || sample.largest_memory > limit;
         (is_above && is_certain).then_some(ExitCause::MemoryLimit)
@@ -202,6 +203,7 @@ impl Supervisor {
     }
 
     fn apply_sample(&mut self, target: &Target, sample: &Sample) {
+        // The task may have ended while the thread was sampling, and its slot may have been reused.
         let task = self.tasks.get_mut(target.slot);
         let Some(task) = task.filter(|task| task.fence == target.fence && !task.is_idle) else {
             return;
@@ -293,7 +295,7 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
         sample.largest_memory = sample.largest_memory.max(size);
         sample.threads += u64::from(stat.threads);
 
-        // A fork bomb grows faster than it can be read.
+        // Stop at the limit: a fork bomb grows faster than this loop can read it.
         if limits
             .processes
             .is_some_and(|limit| sample.threads > u64::from(limit))

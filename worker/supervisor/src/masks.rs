@@ -1,4 +1,8 @@
 //! Masks for secrets in the output of tasks: each secret in the forms in which programs print it.
+//!
+//! Output arrives in arbitrary chunks. With the secret `hunter2`, the chunk `pw=hun` yields `pw=`,
+//! and `hun` is held back. If `ter2` follows, the log gets `***`; if `gry` follows, it gets
+//! `hungry`.
 
 mod automaton;
 mod forms;
@@ -187,6 +191,8 @@ impl Scan {
     }
 
     fn add(&mut self, mut secret: Range<u64>) {
+        // Matches arrive in the order of their ends, so a long one can overlap several earlier
+        // ones.
         while let Some(earlier) = self
             .found
             .back()

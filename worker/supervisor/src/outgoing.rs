@@ -1,4 +1,8 @@
 //! Events on their way to the daemon: batched, never blocking, bounded.
+//!
+//! A successful send does not mean that the daemon has stored an event, so the latest batches are
+//! kept for its successor. The bound is backpressure: while the buffer is full, the event loop
+//! stops reading the pipes of tasks.
 
 use std::collections::VecDeque;
 use std::os::fd::AsFd;

@@ -163,6 +163,8 @@ impl TaskOutput {
         };
         self.tail_bytes += chunk.memory_size();
         self.tail.push_back(chunk);
+        // Evict chunks that are too old for the tail. Those of a stream that is below its limit are
+        // still sent, so a flood on stdout does not cost the messages on stderr.
         while let Some(oldest) = self.tail.front().map(Chunk::memory_size)
             && self.tail_bytes - oldest >= TAIL_BYTES
             && let Some(mut chunk) = self.tail.pop_front()
@@ -191,6 +193,7 @@ impl TaskOutput {
             }
         }
 
+        // Only the first chunk of each stream's tail reports the gap before it.
         let mut omitted = self.omitted;
         for mut chunk in std::mem::take(&mut self.tail) {
             chunk.header.omitted = std::mem::take(&mut omitted[chunk.header.stream as usize]);

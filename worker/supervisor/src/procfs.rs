@@ -1,4 +1,7 @@
 //! Information about processes from /proc: parent, process group, start time, marks.
+//!
+//! *Marks* are environment variables that name the supervisor and the trial of a process. Children
+//! inherit them, so they identify even a process that has left its task's process group.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -48,6 +51,7 @@ pub fn stat(pid: u32) -> Option<ProcessStat> {
     let parent = fields.next()?.parse().ok()?;
     let group = fields.next()?.parse().ok()?;
     let session = fields.next()?.parse().ok()?;
+    // Fields 14 to 17 in proc(5): utime, stime, cutime and cstime.
     let times = fields.by_ref().skip(7).take(4);
     let cpu_us = times
         .filter_map(|ticks| ticks.parse::<u64>().ok())
@@ -96,6 +100,7 @@ pub fn marks_of(pid: u32) -> Marks {
     let Ok(bytes) = fs::read(format!("/proc/{pid}/environ")) else {
         return Marks::default();
     };
+    // A process can overwrite its environment block, so the last entry may lack its NUL.
     let end = bytes
         .iter()
         .rposition(|byte| *byte == 0)

@@ -1,4 +1,8 @@
 //! Handling of the daemon's requests.
+//!
+//! A task is named by its *fence*, the unique number of its lease. Optional settings, such as
+//! `Lock` and `Secrets`, arrive as separate requests, and are kept under that fence until the
+//! `Spawn` follows.
 
 use std::sync::Arc;
 
@@ -182,6 +186,7 @@ impl Supervisor {
     }
 
     fn start(&mut self, spawn: &Spawn<'_>) {
+        // Take the settings first, so that a rejected spawn leaves none behind.
         let lock = self.locks.remove(&spawn.fence);
         let masks = self.masks.remove(&spawn.fence);
         let fork_key = self.fork_keys.remove(&spawn.fence);
@@ -207,6 +212,7 @@ impl Supervisor {
         }
 
         let slot = self.tasks.insert(Task::new(spawn, masks, process_set));
+        // A resident process does not exit with its task, so there is no exit to wait for.
         let exit_wait_us = if process_set.is_some() {
             0
         } else {
@@ -283,6 +289,7 @@ impl Supervisor {
             if self.spawners.dequeue(slot) {
                 self.report_dequeued(slot);
             } else {
+                // A spawn thread is starting the process. `track` applies the request afterwards.
                 task.stop_request = Some(stop_request);
             }
             return;

@@ -82,7 +82,8 @@ pub struct Resident {
     /// The value of [`RESIDENT_VARIABLE`] in the process and in all that it starts.
     pub mark: u64,
     socket: OwnedFd,
-    /// The process's end, which still has a task that the process did not live to read.
+    /// A copy of the process's end of the socket. It shows whether a dead process left its task
+    /// unread.
     peer: OwnedFd,
     /// The rest of a task that did not fit into the socket.
     unsent: Vec<u8>,
@@ -244,7 +245,8 @@ impl Supervisor {
             process.kill_above_limit(cause);
         }
         if process.cause() != ExitCause::Natural {
-            // Its helpers got the signal, too. The task ends with the process.
+            // The whole process group was signalled, including any helper processes, so this
+            // process must not be reused. The task is reported when the process exits.
             if let Some(resident) = task.resident_mut() {
                 resident.dismiss();
             }
@@ -305,7 +307,7 @@ impl Supervisor {
                 continue;
             }
 
-            // A task that waits for CPUs would have to start the process again.
+            // Keep the processes while a task of the set is queued, or it would need a new one.
             if tasks().any(|task| task.process.is_none()) {
                 continue;
             }

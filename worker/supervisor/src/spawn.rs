@@ -1,4 +1,8 @@
 //! Start of one process, from the request to its exec.
+//!
+//! The threads of `spawners` call this once a job has its CPUs. It sets up the pipes, the guard and
+//! the cgroup, then forks the process from a Python fork server if there is one, and otherwise
+//! executes the program.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -171,6 +175,7 @@ impl SpawnContext {
         };
         self.configure_process(job, pid, guard.as_ref());
 
+        // The pipes reach end-of-file only when our write ends are closed too.
         drop((stdout_end, stderr_end));
         let pidfd = match open_pidfd(pid) {
             Ok(pidfd) => pidfd,
@@ -318,6 +323,8 @@ impl SpawnContext {
     }
 }
 
+/// A missing working directory and a missing program both give `ENOENT`, so this looks at the
+/// directory to tell them apart.
 fn spawn_error(directory: &CStr, errno: i32) -> SpawnError {
     let stage = if Path::new(OsStr::from_bytes(directory.to_bytes())).is_dir() {
         SpawnStage::Program

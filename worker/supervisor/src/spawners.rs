@@ -145,6 +145,8 @@ impl Spawners {
             return Ok(());
         }
 
+        // The queue stays locked until the job is listed. Otherwise the new thread could miss the
+        // job and take it for cancelled.
         let mut queue = lock(&self.shared.queue);
         queue.last_waiter_id += 1;
         let waiter_id = queue.last_waiter_id;
@@ -327,6 +329,7 @@ impl Shared {
 
     fn execute(&self, job: &Job, exit_wait_us: u64, scratch: &mut Vec<u8>) -> JobOutcome {
         let server = self.context.fork_server_for(job);
+        // Checked last, since waiting for CPUs or a fork server may have used up the time.
         if job.guarded.is_some() && !may_start_exclusive(lock(&self.queue).deadline) {
             return JobOutcome::DeadlineTooClose;
         }

@@ -1,4 +1,7 @@
 //! The fences that were ever started here, as ranges, so that none is started twice.
+//!
+//! A fence is the unique number of a trial's lease. Ranges keep the set small: 1, 2, 3 and 7 are
+//! stored as `1..=3` and `7..=7`.
 
 use std::collections::BTreeMap;
 

@@ -151,6 +151,8 @@ pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pi
         return Err(last_errno());
     };
 
+    // The pipe is close-on-exec: end-of-file means that the exec worked, and four bytes are the
+    // child's errno.
     drop(errors_end);
     let mut errno = [0; 4];
     if rustix::io::retry_on_intr(|| rustix::io::read(&errors, &mut errno)) != Ok(errno.len()) {

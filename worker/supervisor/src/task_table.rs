@@ -1,4 +1,8 @@
 //! All tasks, by slot and by fence, with their timers. An idle task has only its slot.
+//!
+//! A *fence* is the unique number of a trial's lease, which requests use. A *slot* is a reusable
+//! index, which epoll tokens and timers use. An *idle* task has ended, but its resident process is
+//! waiting for another task.
 
 use std::collections::{BTreeSet, HashMap};
 

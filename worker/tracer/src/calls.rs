@@ -1,4 +1,8 @@
 //! The system calls that are traced, and what their arguments mean.
+//!
+//! `seccomp_filter` builds its filter from this table, and `recorder` decodes stopped calls with
+//! it. Numbers are argument positions: for `openat(dirfd, path, flags)`, `at(0, ..)` means that
+//! argument 0 is the directory and argument 1 the path.
 
 use libc::c_long;
 

@@ -110,6 +110,7 @@ impl Network {
         if self.bound.is_empty() {
             return false;
         }
+        // Binding succeeds only for an address of one of this host's interfaces.
         let is_this_host = address.ip().is_loopback() || UdpSocket::bind((address.ip(), 0)).is_ok();
         if !is_this_host {
             return false;
@@ -138,6 +139,8 @@ impl Network {
 
     pub fn connections(&self) -> BTreeSet<String> {
         let mut connections = self.connections.clone();
+        // The peer of an `accept` is not known. If the step never connected to itself, assume that
+        // the peer is outside.
         if self.has_accepted && !self.has_connected_to_itself {
             connections.insert("an incoming connection".to_owned());
         }

@@ -1,4 +1,8 @@
 //! Turns the report of a tracer into the inputs and writes of a step (decision 0059).
+//!
+//! The worker calls this after the step has ended, and compares what the tracer first found at each
+//! path with what is there now. A *doubt* is a reason not to trust the result for caching, such as
+//! an input that somebody else changed while the step ran.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -92,6 +96,7 @@ pub fn observe(
         charge: report.charge,
         ..Observed::default()
     };
+    // Select the paths that can be inputs or outputs.
     let mut accesses = BTreeMap::new();
     for (path, mut access) in report.accesses {
         // A module outside the project counts as an ordinary file that the step has read.
@@ -116,6 +121,7 @@ pub fn observe(
         }
     }
 
+    // Compare each with its current state.
     let mut observer = Observer {
         layout,
         accesses: &accesses,
@@ -230,7 +236,7 @@ impl<'a> Observer<'a> {
         match &access.after {
             None => self.add_unmodified(path, access, current),
             Some(after) if !current.is(after) => self.doubt(Doubt::ChangedWhileRunning, path),
-            // The step's attempt to change the path has failed, or was only the permission to.
+            // The file is unchanged: the write failed, or the step only opened it for writing.
             Some(_)
                 if matches!(access.before, Found::File { .. }) && current.is(&access.before) =>
             {
@@ -279,6 +285,7 @@ impl<'a> Observer<'a> {
                     self.input(path, Observation::State(old.clone()));
                 }
 
+                // Rewritten with the same content, so there is no write to restore.
                 if old.as_ref() == Some(&current.state) {
                     return;
                 }
@@ -296,6 +303,8 @@ impl<'a> Observer<'a> {
                 self.input(path, Observation::State(FileState::Absent))
             }
             Found::Absent => {
+                // After `>> log`, for example, earlier content would have become part of the
+                // result.
                 if access.is_updated {
                     self.input(path, Observation::AbsentOrEmpty);
                 } else if access.seen > Seen::Nothing
@@ -315,6 +324,7 @@ impl<'a> Observer<'a> {
     }
 
     fn record_write(&mut self, path: &TracedPath, current: Current) {
+        // A link into the attempt's private files would dangle when restored for another attempt.
         if let FileState::Link(target) = &current.state
             && self
                 .layout

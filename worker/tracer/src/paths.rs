@@ -2,6 +2,10 @@
 //!
 //! An operation is recorded before the kernel performs it, so it may still fail. Comparing the path
 //! before and after the step reveals that.
+//!
+//! The aim is to tell inputs from outputs. Once a step has replaced or removed a path, it *owns*
+//! the path, and later reads are no longer inputs: `echo x > f; cat f` does not depend on the old
+//! `f`.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -58,6 +62,7 @@ impl Paths {
         path: &Path,
         follow: bool,
     ) -> Option<PathBuf> {
+        // A trailing slash makes the kernel follow a final link, even for `lstat`.
         let follow = follow || path.as_os_str().as_bytes().ends_with(b"/");
         let mut resolved = base.to_owned();
         let mut rest = path.to_owned();
@@ -78,6 +83,7 @@ impl Paths {
                     Component::CurDir | Component::Prefix(_) => continue,
                 };
 
+                // Read by the tracer, `/proc/self` would name the tracer instead of the step.
                 let is_self =
                     resolved == Path::new("/proc") && (name == "self" || name == "thread-self");
                 resolved.push(if is_self {
@@ -221,6 +227,8 @@ impl Paths {
             Found::File { .. } if has(libc::O_TRUNC) => self.replace(thread, path),
             Found::File { .. } => {
                 self.update(path);
+                // Reads are not traced, so assume that the file is read. `discard` takes that back
+                // if the thread truncates the file without having read a byte.
                 if mode != libc::O_WRONLY {
                     let seen = self.access(path).seen;
                     self.see(path, Seen::Content);

@@ -1,4 +1,8 @@
 //! Decodes the system calls of stopped threads, and records their effects.
+//!
+//! The ptrace loop in `tracer` calls this before the kernel runs each traced call. An
+//! *announcement* is a message from the step, disguised as a path lookup (see the crate
+//! documentation). A *gap* is a reason why the report may be incomplete.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -88,6 +92,7 @@ impl Recorder {
 
     pub fn on_exec(&mut self, thread: Tracee) {
         self.hints.remove(&thread);
+        // The kernel maps the program and its dynamic loader without an `open` that we could see.
         match thread.mapped_files() {
             Ok(files) => {
                 for path in files.into_iter().filter_map(real_target) {
@@ -113,6 +118,7 @@ impl Recorder {
         let Some(path) = self.report_path.take() else {
             return;
         };
+        // With a working filter, at least the command's own `execve` would have been seen.
         if !self.has_seen_call {
             self.note_gap("this system does not allow seccomp filters".to_owned());
         }
@@ -180,6 +186,7 @@ impl Recorder {
             Call::HardLink { from, to } => {
                 self.on_path(stop, from, |paths, path| {
                     paths.see(path, Seen::Content);
+                    // The original can now be changed through its new name.
                     paths.update_existing(path);
                 })?;
                 self.on_path(stop, to, |paths, path| paths.create(thread, path))?;
@@ -190,6 +197,7 @@ impl Recorder {
                 self.connect(thread, stop.address(arguments[address], arguments[length])?)?;
             }
             Call::SendMessage => {
+                // A `msghdr` starts with the pointer to the address, and its length.
                 let word = |index: u64| thread.read_word(arguments[1].wrapping_add(8 * index));
                 self.connect(thread, stop.address(word(0)?, word(1)?)?)?;
             }

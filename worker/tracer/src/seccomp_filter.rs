@@ -42,7 +42,8 @@ pub fn install() -> io::Result<()> {
         }
     };
 
-    // Only a privileged process can keep setuid programs working.
+    // Try without `no_new_privs` first, since it breaks setuid programs. The kernel allows that
+    // only for a privileged process.
     if install() != 0 {
         rustix::thread::set_no_new_privs(true)?;
         if install() != 0 {
@@ -55,6 +56,7 @@ pub fn install() -> io::Result<()> {
 fn program() -> Vec<sock_filter> {
     let [trace, allow] = [libc::SECCOMP_RET_TRACE, libc::SECCOMP_RET_ALLOW].map(finish);
     let mut program = vec![
+        // Stop at every call of another ABI, so that the recorder marks the report as incomplete.
         load(offset_of!(libc::seccomp_data, arch)),
         jump(BPF_JEQ, ARCHITECTURE, [1, 0]),
         trace,

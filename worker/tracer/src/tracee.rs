@@ -89,7 +89,8 @@ impl Tracee {
             let call = registers.orig_rax as i64;
             let result = registers.rax as i64;
 
-            // An interrupted `close` has released its descriptor.
+            // Never restart `close`: it has released its descriptor already, and a second call
+            // could close a file that another thread has opened since.
             if read.is_ok()
                 && call >= 0
                 && call != libc::SYS_close

@@ -39,6 +39,8 @@ static IS_TERMINATING: AtomicBool = AtomicBool::new(false);
 
 /// Runs a command to its end. If it cannot be traced, it still runs, and the report says so.
 pub fn run(report: PathBuf, program: &OsStr, arguments: &[OsString]) -> io::Result<ExitStatus> {
+    // The child waits on this pipe until we have attached. With the filter installed but no tracer,
+    // its traced calls would fail.
     let (attached, mut notify) = io::pipe()?;
     // SAFETY: this process has one thread, so the child can do anything.
     let child = match unsafe { libc::fork() } {
@@ -119,6 +121,7 @@ fn follow(first: Tracee, recorder: &mut Recorder) -> io::Result<ExitStatus> {
             on_stop(thread, status, recorder);
         } else if thread == first {
             ended = Some((ExitStatus::from_raw(status), Instant::now()));
+            // `waitpid` has no timeout, so a timer interrupts it for the check at the top.
             start_ticking();
         } else {
             recorder.on_exit(thread);
@@ -127,9 +130,11 @@ fn follow(first: Tracee, recorder: &mut Recorder) -> io::Result<ExitStatus> {
 }
 
 fn on_stop(thread: Tracee, status: c_int, recorder: &mut Recorder) {
+    // The high bits hold the ptrace event; 0 means that a signal is about to be delivered.
     match (status >> 16, libc::WSTOPSIG(status)) {
         (libc::PTRACE_EVENT_SECCOMP, _) => recorder.on_call(thread),
         (libc::PTRACE_EVENT_EXEC, _) => recorder.on_exec(thread),
+        // A group-stop, as after SIGSTOP. Resuming the thread would undo job control.
         (PTRACE_EVENT_STOP, signal) if signal != libc::SIGTRAP => return thread.keep_stopped(),
         (0, signal) => {
             thread.hide_interruption();

@@ -1,4 +1,7 @@
 //! The pages of `docs/`, which are compiled into the program, and a search in them.
+//!
+//! `dagmar help WORDS` works offline with these. A match in a title ranks above one in a heading,
+//! and that above one in the text; the number of occurrences breaks ties.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -134,6 +137,7 @@ impl Guide {
         }];
         let mut is_code = false;
         for line in lines {
+            // Inside a fenced code block, `##` is not a heading.
             is_code ^= line.starts_with("```");
             if line.starts_with("##") && !is_code {
                 sections.push(Section {

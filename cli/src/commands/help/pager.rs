@@ -31,6 +31,7 @@ pub fn show(text: &str) -> Result<(), std::io::Error> {
         // The user quit the pager before the end.
         Err(error) if error.kind() == ErrorKind::BrokenPipe && status.success() => Ok(()),
         Ok(()) if status.success() => Ok(()),
+        // The pager has failed, perhaps because it is not installed.
         _ => print(text),
     }
 }

@@ -38,6 +38,7 @@ pub fn page() -> Page {
             .expect("Error exists"),
     ));
     for service in descriptors.services() {
+        // A method that not even an admin may call is internal to workers and coordinators.
         let methods: Vec<_> = service
             .methods()
             .filter(|method| access(method).allows(Role::Admin))
@@ -84,6 +85,7 @@ impl Types {
                     .messages
                     .insert(message.name().into(), message.clone())
                     .is_none();
+                // Visit each message once, since messages can refer to each other.
                 if is_new {
                     for field in message.fields() {
                         self.add(field.kind());

@@ -58,6 +58,7 @@ impl Page {
 /// Converts text whose only markup is code spans, such as a help text, to Markdown.
 pub fn escape(text: &str) -> String {
     let parts = text.split('`').enumerate().map(|(index, part)| {
+        // Splitting at backticks puts the code spans at odd indices.
         if index % 2 == 0 {
             entities(part)
         } else {

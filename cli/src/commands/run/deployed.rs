@@ -77,6 +77,7 @@ pub fn execute(
     let pipelines = session.pipelines("running a deployed pipeline")?;
     check_options(name, arguments)?;
     let overrides = source::overrides(&arguments.parameters);
+    // Only the coordinator knows the declared types, so the values are sent as text.
     let values = PipelineSource {
         parameters_file: overrides.parameters_file,
         arguments: overrides.parameters,

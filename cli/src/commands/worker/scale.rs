@@ -1,4 +1,7 @@
 //! `dagmar worker scale`: autoscales workers as jobs of an external scheduler.
+//!
+//! This module only translates the flags for the `Autoscaler`, which polls the cluster's queue and
+//! submits jobs that run `dagmar worker`.
 
 use std::path::Path;
 
@@ -147,6 +150,8 @@ pub fn execute(
 }
 
 fn scaling_group(arguments: &ScaleArguments) -> ScalingGroup {
+    // Workers advertise their secrets as labels. `--secret` does not say whether one is a variable
+    // or a file, so offer both.
     let locations = [SecretLocation::Variable, SecretLocation::File];
     let secrets = arguments
         .secret

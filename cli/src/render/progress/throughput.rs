@@ -46,6 +46,8 @@ impl Throughput {
 
         let time = now.since(first.at).0;
         let items = finished - first.finished;
+        // Replace the last sample if it is very recent, so that the window stays small in a long
+        // run.
         let previous = self.window.iter().nth_back(1);
         if previous.is_some_and(|previous| now.since(previous.at).0 < time / RESOLUTION) {
             self.window.pop_back();
@@ -81,6 +83,7 @@ impl Throughput {
             .0
             .saturating_mul(remaining.into())
             .checked_div(items.into())?;
+        // Count down between completions. An estimate that has run out is not shown.
         (needed > idle).then(|| Span(needed - idle))
     }
 }

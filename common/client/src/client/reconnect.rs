@@ -1,5 +1,9 @@
 //! What happens while a coordinator is unreachable: calls are retried with a backoff, and the
 //! streams of a run's changes and output resume where they broke off.
+//!
+//! A reopened stream repeats some messages, which are filtered out here. Changes resume at the last
+//! index of the Raft log that was seen. Output starts over, and the bytes that were already
+//! delivered are skipped for each attempt.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -322,6 +326,7 @@ impl OutputStream {
         let repeated = to_skip.bytes.min(fragment.bytes.len());
         to_skip.bytes -= repeated;
         fragment.bytes.drain(..repeated);
+        // Any gap before this fragment was reported when its start was first delivered.
         if repeated > 0 {
             fragment.omitted_bytes = 0;
         }

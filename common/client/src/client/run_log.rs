@@ -1,4 +1,7 @@
 //! Fetches the run log or the timeline of a run.
+//!
+//! A run log arrives as a stream: the record, the graph in chunks, and then batches of entries. The
+//! entries are decoded as the caller reads them, so a large run is never in memory as a whole.
 
 use bytes::Bytes;
 use dagmar_api::RunLog;
@@ -54,6 +57,7 @@ impl Client {
             }
         }
 
+        // Finding the end of the graph has consumed the first batch of entries. Put it back.
         let parts = first.map(Ok).into_iter().chain(parts);
         let entries = parts.flat_map(|part| match part {
             Ok(Part::Entries(batch)) => {

@@ -1,4 +1,8 @@
 //! Calls about runs: `RunService` and `RunAccess` over gRPC.
+//!
+//! Each method converts its arguments, picks a time limit, and converts the response. `call` sends
+//! once; `call_idempotent` and `analyze` repeat while the coordinator is unreachable. Arguments
+//! that name a user are not sent, because the server records the authenticated caller.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -92,6 +92,7 @@ struct Upload<'a> {
 impl Upload<'_> {
     /// Returns all blobs that `write` has relied on.
     fn run(&self, write: WriteBlobs<'_>) -> Result<Vec<Digest>, Error> {
+        // No buffer: the reader waits for a free sender, which bounds memory and open files.
         let (queue, batches) = crossbeam_channel::bounded::<Vec<Blob>>(0);
         let blobs = std::thread::scope(|scope| {
             for batches in vec![batches; SENDERS] {
@@ -145,6 +146,7 @@ impl Upload<'_> {
                 [blob] if blob.size > BATCH_BYTES => self.resume(blob),
                 blobs => self.put(blobs),
             });
+        // A wrong hash may mean that a file was edited after it was hashed. If so, name that file.
         sent.map_err(|error| match error.code {
             Code::Damaged => batch.iter().find_map(Blob::change).unwrap_or(error),
             _ => error,
@@ -198,6 +200,7 @@ impl Upload<'_> {
 
     /// The parts of a blob from an offset; at least one.
     fn parts(&self, blob: &Blob, from: u64) -> impl Iterator<Item = Result<v1::BlobPart, Error>> {
+        // Even with no bytes left, one part must carry `is_last`, or the blob is never committed.
         (from..blob.size.max(from + 1))
             .step_by(CHUNK_BYTES as usize)
             .map(move |offset| {
@@ -237,6 +240,7 @@ impl Upload<'_> {
                     break;
                 }
             }
+            // End the request stream, but never finish, so that `select!` waits for the response.
             drop(sender);
             std::future::pending().await
         };
@@ -315,6 +319,7 @@ impl Batcher<'_> {
             (self.upload.on_progress)(blob.size);
             return Ok(());
         }
+        // A large blob is resumable only if it is alone in its batch.
         if blob.size > BATCH_BYTES {
             self.flush()?;
         }

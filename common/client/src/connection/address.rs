@@ -66,6 +66,7 @@ impl Address {
             Some((host, "")) => (host, None),
             // Anything after the bracket must parse as a port.
             Some((host, port)) => (host, Some(port.strip_prefix(':').unwrap_or(port))),
+            // In `::1`, the last colon does not start a port.
             None if bare.parse::<std::net::Ipv6Addr>().is_ok() => (bare, None),
             None => match bare.rsplit_once(':') {
                 Some((host, port)) => (host, Some(port)),

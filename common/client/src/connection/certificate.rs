@@ -1,4 +1,8 @@
 //! Member certificates: the file that holds one with its key, and its claims.
+//!
+//! A user or a worker gets this file by joining a cluster. It has a line `address: HOST:PORT,...`
+//! and then, in PEM, the member's certificate, that of the CA, and the private key. The member's
+//! identity is a `dagmar://` URI among the certificate's subject alternative names.
 
 use std::path::Path;
 

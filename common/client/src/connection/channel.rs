@@ -1,4 +1,6 @@
 //! The channel under every gRPC client.
+//!
+//! It wraps tonic's channel, and adds the token and the namespace to the headers of each call.
 
 use std::task::{Context, Poll};
 

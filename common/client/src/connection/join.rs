@@ -1,4 +1,7 @@
 //! Joining a cluster: exchanges a token for a certificate, and renews that before it expires.
+//!
+//! A join token is `dagmar1.CA_HASH.ROLE.ID.EXPIRY.SIGNATURE`. The new member verifies the server
+//! by that hash, and sends the token with a signing request. Its private key never leaves it.
 
 use std::path::Path;
 

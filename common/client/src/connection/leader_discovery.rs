@@ -61,6 +61,7 @@ async fn connect_at(
 ) -> Result<Connection, Error> {
     let single = AddressList::from(address.clone());
     let connection = connect(&single, credentials).await?;
+    // The connection shares this list. Extend it only now, so that no other address won the race.
     single.extend(addresses.all());
     Ok(connection)
 }
@@ -79,7 +80,7 @@ pub async fn discover_members(
         .list_members(v1::ListMembersRequest {})
         .await;
 
-    // A single coordinator lists no members.
+    // Discovery is optional, so treat an error like a single coordinator, which lists no members.
     let members = result.map_or_else(|_| Vec::new(), |response| response.into_inner().members);
     addresses.extend(
         members

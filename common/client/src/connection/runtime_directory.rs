@@ -31,6 +31,7 @@ fn make_private(dir: &Path, uid: u32) -> Result<(), Error> {
         Err(error) => return Err(Error::storage("create", dir, &error)),
     }
 
+    // In `/tmp`, another user may have created this name first, possibly as a symbolic link.
     let metadata =
         std::fs::symlink_metadata(dir).map_err(|e| Error::storage("inspect", dir, &e))?;
     if metadata.is_dir() && metadata.uid() == uid && metadata.mode() & 0o077 == 0 {

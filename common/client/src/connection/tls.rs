@@ -1,4 +1,8 @@
 //! Client-side TLS: which coordinators are trusted, and explanations of handshake errors.
+//!
+//! A cluster has its own certificate authority (CA), so the system's CAs play no part here. A
+//! member trusts the CAs in its certificate file. Other callers know only the CA's hash, and pick
+//! the matching certificate from the chain that the server presents.
 
 use std::io;
 use std::path::Path;
@@ -230,6 +234,7 @@ impl ServerCertVerifier for Verifier {
             }
         };
 
+        // A certificate from an external CA may name the host instead of `SERVER_NAME`.
         match (verify(name), &self.host) {
             (
                 Err(TlsError::InvalidCertificate(CertificateError::NotValidForNameContext {

@@ -1,4 +1,9 @@
 //! Validation of chains: their heads, their members, and unreachable steps.
+//!
+//! A chain is a set of steps connected by `next` and `on_failure`. A step takes only one of these
+//! two links, so the steps of a chain never run concurrently. The head is the step where a chain
+//! starts, such as the `start_at` step or a step with `needs`. For example, `a: {next: b}`, `b` and
+//! `c: {needs: [a]}` form two chains, with the heads `a` and `c`.
 
 use dagmar_common::graph::EdgeKind;
 use dagmar_common::ids::NodeNo;
@@ -38,6 +43,7 @@ pub(super) fn plan<'t>(
     report_reached_heads(steps, free_start, &links, report);
     finalizers::check(steps, &links, report);
     let chains = assign_chains(steps, &heads, &links, &order, report);
+    // After an invalid `start_at`, its whole chain would look unreachable. Skip those warnings.
     let unreachable = if spec.start_at.is_none() || start.is_some() {
         report_unreachable(steps, &chains, &links, &order, report)
     } else {
@@ -72,6 +78,8 @@ fn find_heads(spec: &SectionSpec<'_>, start: Option<NodeNo>, links: &Links) -> V
         } else {
             !is_reached[index]
         };
+        // A step with `when: steps.a.state == 'failed'` is started by the end of `a`, unless a
+        // chain already leads to it.
         let depends_on_states_only = step.states().next().is_some() && !is_reached[index];
         let is_head =
             is_start || step.needs.is_some() || step.is_finalizer() || depends_on_states_only;
@@ -171,6 +179,7 @@ enum Chain {
     Unknown,
 }
 
+/// Propagates each head along `next` and `on_failure`, and reports steps that two chains reach.
 fn assign_chains(
     steps: &[StepSpec<'_>],
     heads: &[bool],
@@ -178,6 +187,7 @@ fn assign_chains(
     order: &[NodeNo],
     report: &mut Report<'_>,
 ) -> Vec<Chain> {
+    // `order` omits the nodes on or after a cycle, so only those stay `Unknown`.
     let mut chains = vec![Chain::Unknown; links.node_count()];
     for node in order {
         chains[node.0 as usize] = Chain::Dead;
@@ -194,6 +204,7 @@ fn assign_chains(
                 continue;
             }
             let target = link.to.0 as usize;
+            // Terminals belong to no chain: any number of chains may end in `success` or `fail`.
             let Some(step) = steps.get(target).filter(|step| !step.kind.is_terminal()) else {
                 continue;
             };
@@ -265,6 +276,8 @@ fn report_unreachable(
             Chain::Of(head) if head != *node => unreachable[head.0 as usize],
             _ => false,
         };
+        // These steps need their dependencies to end, not to succeed, so they can run even if a
+        // dependency never does.
         let waits_only = step.is_finalizer() || step.states().next().is_some();
         let needs_unreachable = step.needs.is_some() && blocked_by[index].is_some() && !waits_only;
         unreachable[index] =

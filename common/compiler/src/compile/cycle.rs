@@ -1,4 +1,7 @@
 //! Topological sorting of steps, and cycle reporting.
+//!
+//! The sort is Kahn's algorithm, which leaves out every node on or after a cycle. A depth-first
+//! search over those leftover nodes then finds the cycles to show to the user.
 
 use dagmar_common::ids::NodeNo;
 
@@ -23,6 +26,7 @@ pub(super) fn topological_order(links: &Links) -> Vec<NodeNo> {
         .filter(|index| in_degree[*index] == 0)
         .map(node_at)
         .collect();
+    // `order` is also the work queue: the nodes from `done` on have yet to be visited.
     let mut done = 0;
     while let Some(node) = order.get(done).copied() {
         done += 1;
@@ -94,12 +98,14 @@ fn find_cycles(
                 stack.push(link.to);
                 next_link.push(0);
             }
+            // A link back into the current path closes a cycle.
             State::Open => {
                 let from = stack
                     .iter()
                     .rposition(|node| *node == link.to)
                     .unwrap_or_default();
                 let cycle = &stack[from..];
+                // One wrong reference can close many overlapping cycles. Report only the first.
                 if cycle
                     .iter()
                     .all(|node| state[node.0 as usize] == State::Open)

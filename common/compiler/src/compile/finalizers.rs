@@ -1,4 +1,7 @@
 //! Validation of finalizers, and of cleanup steps that should be finalizers.
+//!
+//! A finalizer is a step whose `when` calls `always()` or `failure()`, like a `finally` block.
+//! Unlike an `on_failure` handler, it does not mark the failure as handled.
 
 use dagmar_common::graph::EdgeKind;
 
@@ -9,6 +12,7 @@ use crate::spec::StepSpec;
 
 pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) {
     for link in links.all() {
+        // Implied terminals are not in `steps`, and any step may lead to one.
         let (Some(from), Some(to)) = (
             steps.get(link.from.0 as usize),
             steps.get(link.to.0 as usize),

@@ -1,4 +1,7 @@
 //! The parameters that `partition` and `on.objects` declare.
+//!
+//! For example, a partition named `day` gives the pipeline `day`, `day_start` and `day_end` without
+//! an entry under `parameters`.
 
 use dagmar_common::graph::{Graph, OBJECT_PARAMETER, Parameter, ParameterKind};
 use dagmar_common::partition::Period;

@@ -1,4 +1,7 @@
 //! The links between the steps of a section: `next`, `on_failure` and `needs`, resolved by name.
+//!
+//! Links point in the order of execution: both `a: {next: b}` and `b: {needs: [a]}` give a link
+//! from `a` to `b`. A `when` that reads the state of `a` gives one too.
 
 use dagmar_common::graph::EdgeKind;
 use dagmar_common::ids::NodeNo;
@@ -11,6 +14,7 @@ use crate::spec::{SectionSpec, StepSpec};
 
 /// Edges grouped by source, each with the reference that created it.
 pub(super) struct Links {
+    /// For each node, where its links end in `links`. The next node's links start there.
     ends: Vec<usize>,
     links: Vec<Link>,
 }
@@ -101,6 +105,7 @@ fn resolve_needs<'t>(
     for need in &needs.names {
         let name = sanitize(step.name.value);
         let span = need.span;
+        // Do not look these names up: `find` would create the terminal as a side effect.
         let is_terminal_word = matches!(need.value, "success" | "fail");
         let from = if is_terminal_word {
             None

@@ -19,6 +19,7 @@ pub(super) fn check<'s>(
         let StepKind::Composite(composite) = &step.kind else {
             continue;
         };
+        // `bound` is a stack of the names that enclosing maps define, which shadow parameters.
         let depth = bound.len();
         if let ModeSpec::Map {
             items,

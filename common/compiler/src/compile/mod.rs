@@ -1,4 +1,8 @@
 //! Lowering of a typed pipeline to a graph.
+//!
+//! This is the last stage of the compiler. `spec` has checked each step on its own; here names
+//! become numbers, and the checks that involve several steps run. A section is the set of steps
+//! under one `steps` key. A composite is a step that contains sections, such as a map or a loop.
 
 mod chains;
 mod cycle;
@@ -76,6 +80,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
     pass_env::check(&lowering.graph, report);
 
     propagate_between_tasks(&mut lowering.graph.tasks);
+    // The remaining passes follow values between steps, so they need the finished graph.
     let mut graph = lowering.graph.finish();
     python_values::annotate(&mut graph, report);
     references::check(&graph, &lowering.references, report);
@@ -95,6 +100,7 @@ impl Lowering {
     /// Sections are numbered in pre-order, so each comes after its parent.
     fn section(&mut self, spec: SectionSpec<'_>, report: &mut Report<'_>) -> SectionNo {
         let number = SectionNo(self.graph.sections.len() as u32);
+        // Reserve the slot now, because nested sections are added before this one is finished.
         self.graph.sections.push(Section::default());
         if spec.fail_fast {
             self.graph.fail_fast.push(number);
@@ -116,6 +122,8 @@ impl Lowering {
             Some(condition)
         });
         self.graph.conditions.extend(conditions);
+        // Add the nodes in the order in which the symbol table numbered them, since the edges use
+        // those numbers: declared steps first, then implied terminals.
         let implied = names.implied();
         let mut section = SectionBuilder::default();
         for (step, is_head) in spec.steps.into_iter().zip(plan.heads) {
@@ -161,6 +169,7 @@ impl Lowering {
             }
             StepKind::Success => NodeKind::Success,
             StepKind::Fail => NodeKind::Fail,
+            // An invalid step was already reported. A stub in its place lets the other checks run.
             StepKind::Stub | StepKind::Invalid => NodeKind::Stub,
         }
     }
@@ -190,6 +199,7 @@ impl Lowering {
     fn composite(&mut self, spec: CompositeSpec<'_>, report: &mut Report<'_>) -> CompositeNo {
         output_conflicts::check_branches(&spec, report);
         let number = CompositeNo(self.graph.composites.len() as u32);
+        // Reserve the slot, because the branches may add composites of their own.
         let placeholder = CompositeMode::Parallel {
             branches: Vec::new(),
             max_parallel: None,
@@ -260,6 +270,7 @@ fn lower_condition(
         (false, false) => None,
     };
 
+    // A finalizer without `needs` waits for the whole section.
     let ends_section = finalizer.is_some() && step.needs.is_none();
     Some(Condition {
         section,

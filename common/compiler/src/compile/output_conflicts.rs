@@ -1,4 +1,7 @@
 //! Warnings about unordered steps that return the same name.
+//!
+//! If `a` and `b` both return `rows` and `b` depends on `a`, then `b` deliberately replaces the
+//! value. Without such a dependency, one of the values is probably lost by accident.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,6 +50,8 @@ pub(super) fn check(
         let conflicts = |pair: &&[NodeNo]| {
             !are_exclusive(pair[0], pair[1]) && !leads_to(links, &positions, pair[0], pair[1])
         };
+        // Compare only neighbours in topological order: if each writer leads to the next, all of
+        // them are ordered.
         let Some(pair) = nodes.windows(2).find(conflicts) else {
             continue;
         };
@@ -110,6 +115,7 @@ fn leads_to(links: &Links, positions: &[usize], from: NodeNo, to: NodeNo) -> boo
             if link.to == to {
                 return true;
             }
+            // A node that sorts after `to` cannot lead to it.
             if positions[link.to.0 as usize] < positions[to.0 as usize] && seen.insert(link.to) {
                 stack.push(link.to);
             }

@@ -1,7 +1,11 @@
-//! Follows the values that Python code returns to the steps that use them (decision 0066).
+//! Data-flow analysis of the values that Python code returns (decision 0066).
 //!
-//! A function converts only what was written as text, so it needs the names of the other values.
-//! And a list that a map iterates over must be encoded item by item.
+//! It records two facts in each Python task:
+//!
+//! 1. Which inputs come from other Python code. A function converts text, such as `-p n=3`, to the
+//!    annotated type of its argument, but must leave these inputs as they are.
+//! 2. Which outputs a later map iterates over. These must be encoded item by item, so that the map
+//!    can split them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -110,6 +114,7 @@ impl<'g> Flow<'g> {
             flow.outputs[number.0 as usize] = outputs;
         }
 
+        // Then go forwards from the root, tracking which values each step can see.
         let python = Origin {
             is_python: true,
             ..Origin::default()
@@ -172,6 +177,8 @@ impl<'g> Flow<'g> {
                 node,
             };
             let mut view = std::mem::take(&mut views[node.0 as usize]);
+            // A finalizer that waits for the whole section sees the outputs of all its steps, even
+            // without edges from them.
             if graph
                 .condition(number, node)
                 .is_some_and(|condition| condition.ends_section)
@@ -280,6 +287,7 @@ impl<'g> Flow<'g> {
             }
         };
 
+        // A batch is a list of items, so the keys of a matrix have no single value in it.
         if items.batch.is_some() {
             given.clear();
             whole.depth += 1;
@@ -293,6 +301,8 @@ impl<'g> Flow<'g> {
     /// Notes that a map iterates over a value, and returns the origin of its items.
     fn iterate(&mut self, scope: &Scope, name: &str) -> Origin {
         let mut origin = self.find(scope, name);
+        // If an earlier map collected the list, iterating only removes that level again. Otherwise
+        // the producer's own value is split, and must be encoded as a list.
         match origin.depth.checked_sub(1) {
             Some(depth) => origin.depth = depth,
             None => self.findings.iterated.extend(origin.producers.drain(..)),
@@ -302,6 +312,7 @@ impl<'g> Flow<'g> {
 
     fn python_names_in(&mut self, scope: &Scope) -> Option<Vec<String>> {
         let visible = scope.flatten();
+        // Each step can see the outputs of all earlier ones, so the total can grow quadratically.
         self.remaining_names = self.remaining_names.checked_sub(visible.len())?;
         let is_python = |index: &Value| self.origin(index).is_some_and(|origin| origin.is_python);
         let names = visible.iter().filter(|(_, index)| is_python(index));

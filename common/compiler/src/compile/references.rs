@@ -1,4 +1,7 @@
 //! Checks the names in `with` and in `${name}` placeholders.
+//!
+//! An unknown name is an error only if nothing could supply it at run time. If an earlier step
+//! might write it without declaring it in `returns`, it is a warning.
 
 use std::collections::BTreeSet;
 
@@ -19,9 +22,9 @@ pub(super) struct StepReferences {
 /// What can give values to a step, besides the parameters of the run.
 #[derive(Default)]
 struct Providers<'g> {
-    /// The names that enclosing composites give to their frames.
+    /// The names that enclosing composites define for their bodies, such as a map's `iterate_as`.
     frame_names: Vec<&'g str>,
-    /// Whether any step can end before it starts.
+    /// Whether any other step can end before this step starts.
     has_upstream: bool,
 }
 
@@ -141,6 +144,7 @@ fn providers(graph: &Graph, mut section: SectionNo, mut node: NodeNo) -> Provide
         if let NodeKind::Composite(composite) = graph.section(section).kind(node) {
             let composite = graph.composite(composite);
             providers.frame_names.extend(composite.frame_names());
+            // Even the first step of a loop sees the outputs of the previous iteration.
             providers.has_upstream |= composite.is_loop();
         }
     }

@@ -1,4 +1,7 @@
 //! The symbol table of a section: declared steps and implicit terminals.
+//!
+//! A terminal is a `success` or `fail` step. A pipeline may write `next: success` without declaring
+//! that step; the table then creates it, numbered after the declared steps.
 
 use std::collections::HashMap;
 
@@ -85,6 +88,8 @@ impl<'t> SymbolTable<'t> {
         };
 
         match *terminal {
+            // The terminal was declared under another name, and a section has only one of each
+            // kind.
             Terminal::Declared(_) => None,
             Terminal::Implied(node) => Some(node),
             Terminal::Unused => {
@@ -107,6 +112,7 @@ impl<'t> SymbolTable<'t> {
         report: &mut Report<'_>,
     ) {
         let name = reference.value;
+        // The error will only be counted, so skip the search for a suggestion.
         if report.is_full() {
             report.error(DiagnosticCode::UnknownStep, reference.span, "");
             return;

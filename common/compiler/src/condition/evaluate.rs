@@ -1,4 +1,7 @@
 //! Evaluation of expressions, with resource limits.
+//!
+//! A `when` expression sees `params.NAME`, `steps.NAME.state`, `failure()` and `always()`. This
+//! module binds them and translates CEL's errors; `operators` enforces the limits.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -144,6 +147,7 @@ fn evaluate(
     functions: &Arc<Env>,
 ) -> Result<bool, EvaluationError> {
     let references = &parsed.references;
+    // Convert only the parameters that the expression reads, since values can be large.
     let mut parameters: HashMap<Key, Value> = HashMap::new();
     let mut add = |name: &str, value: &JsonValue| {
         let value = to_cel_value(&with_views(value).to_json());
@@ -184,6 +188,7 @@ fn evaluate(
     })?;
 
     let result = context.resolve(&parsed.expression);
+    // Check the meter first: `expensive || true` swallows the error of an exceeded limit.
     if let Some(limit) = meter.exceeded_limit() {
         return Err(EvaluationError::Limit(limit));
     }

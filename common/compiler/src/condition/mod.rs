@@ -1,4 +1,8 @@
 //! `when` expressions in CEL: parsing, reference analysis and evaluation.
+//!
+//! CEL is the Common Expression Language. The compiler needs to know what an expression refers to:
+//! `params.n > 3 && steps.fit.state == 'failed'` reads the parameter `n`, and makes its step depend
+//! on `fit`.
 
 mod depth;
 mod evaluate;
@@ -123,12 +127,14 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, ConditionError> {
         let expression = parser
             .parse(text)
             .map_err(|errors| explain_errors(text, &errors))?;
+        // Check the depth before the recursive walks below.
         depth::check(&expression)?;
         let mut collector = ReferenceCollector {
             references: References::default(),
             bound: Vec::new(),
         };
         collector.walk(&expression)?;
+        // Only a literal has a known type here. Other results are checked on evaluation.
         match &expression.expr {
             Expr::Literal(LiteralValue::Boolean(_)) => {}
             Expr::Literal(_) => return Err(ConditionError::NotBoolean),
@@ -197,6 +203,7 @@ impl<'a> ReferenceCollector<'a> {
     }
 
     fn walk_select(&mut self, select: &'a SelectExpr) -> Result<(), ConditionError> {
+        // `select.test` marks `has(x.state)`, which tests for the field instead of reading it.
         if select.field == "state"
             && !select.test
             && let Some((STEPS, name)) = member(&select.operand)
@@ -237,6 +244,8 @@ impl<'a> ReferenceCollector<'a> {
         self.walk(&comprehension.accu_init)?;
 
         let outer_len = self.bound.len();
+        // Remember what the variable ranges over, so that `[steps.a.state].exists(s, s ==
+        // 'upstream_failed')` counts as a test of `a`.
         let mut range = Operands::default();
         self.add_operand(&comprehension.iter_range, &mut range);
         self.bind(&comprehension.iter_var, range);
@@ -320,6 +329,7 @@ impl<'a> ReferenceCollector<'a> {
     }
 
     fn visit_member(&mut self, base: &str, name: &str) -> Result<(), ConditionError> {
+        // `walk_select` has consumed `steps.NAME.state`, so this is some other use of a step.
         if base == STEPS {
             let step = name.to_owned();
             return Err(ConditionError::UnknownStepField { step });
@@ -329,6 +339,7 @@ impl<'a> ReferenceCollector<'a> {
     }
 
     fn visit_identifier(&mut self, name: &str) -> Result<(), ConditionError> {
+        // Names with `@` are the accumulators that CEL generates for macros such as `exists`.
         if name.starts_with('@') || self.loop_variable(name).is_some() || TYPES.contains(&name) {
             return Ok(());
         }

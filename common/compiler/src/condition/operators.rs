@@ -224,6 +224,7 @@ fn replace(expression: &mut IdedExpr) {
             let operand_count = call.args.len() + usize::from(call.target.is_some());
             if call.func_name.trim_start_matches('.') == "matches" && operand_count == 2 {
                 call.func_name = MATCHES.to_owned();
+                // `text.matches(pattern)` becomes `@matches(text, pattern)`.
                 if let Some(target) = call.target.take() {
                     call.args.insert(0, *target);
                 }
@@ -264,7 +265,7 @@ fn replace(expression: &mut IdedExpr) {
 
 fn replace_copied(expression: &mut IdedExpr) {
     replace(expression);
-    // These are built in place, and their items are counted separately.
+    // List and map literals are built in place, and `replace` has already wrapped their items.
     if !matches!(expression.expr, Expr::List(_) | Expr::Map(_)) {
         wrap(expression, COPY);
     }

@@ -1,4 +1,7 @@
 //! User-friendly messages for syntax errors in expressions.
+//!
+//! Only the position of the parser's error is used. The cause is guessed from the text around it:
+//! for `a and b`, the message tells the user to write `&&`.
 
 /// Keywords and operators of other languages, with their CEL equivalents.
 const CEL_EQUIVALENTS: [(&str, &str); 7] = [

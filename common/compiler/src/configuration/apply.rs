@@ -1,4 +1,8 @@
 //! Applies a configuration to the steps of a pipeline.
+//!
+//! This happens while each step is read, so the graph already contains the effects: the container
+//! or plugin of a task, a limit on parallelism, or a patch (a replacement command under the
+//! `mocked` executor).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -124,6 +128,7 @@ impl Configuration {
                 else {
                     return;
                 };
+                // A step's own `max_parallel` wins over `enable_parallel: false`.
                 max_parallel.get_or_insert(1);
             }
             _ => {}

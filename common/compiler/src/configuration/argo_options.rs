@@ -1,4 +1,7 @@
 //! Settings of the executor `type: argo`.
+//!
+//! With this executor, the pipeline is exported as an Argo workflow instead of being run. Most
+//! options are only renamed for the exporter, such as `node_selector` to `nodeSelector`.
 
 use std::collections::BTreeMap;
 

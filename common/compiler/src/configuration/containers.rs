@@ -107,13 +107,15 @@ impl ContainerSettings {
 
         // A container uses the Python of its image.
         environment.python = None;
+        // The first definition wins: the step's `env`, then the override, then the defaults.
         let variables = selected
             .iter()
             .flat_map(|selected| &selected.environment)
             .chain(&self.environment);
         for (name, value) in variables {
             if !environment.env.iter().any(|(existing, _)| existing == name) {
-                // The variables of a configuration are already substituted.
+                // The configuration's variables are already substituted. Escape the result, so that
+                // a remaining `${x}` is not taken for a parameter.
                 environment
                     .env
                     .push((name.clone(), Template::escape(value)));

@@ -1,4 +1,8 @@
 //! Configuration files, which select the services of a run. Names follow Magnus and runnable.
+//!
+//! A pipeline says what to run; a configuration (`dagmar run -c FILE`) says where and with what. A
+//! service is one replaceable part: the executor, the run log store, the catalog of artifacts, the
+//! secrets provider, the experiment tracker or the notifier.
 
 mod apply;
 mod argo_options;

@@ -1,4 +1,8 @@
 //! Parsing of the service blocks in a configuration file.
+//!
+//! A block has a type and options, as in `catalog: {type: s3, config: {bucket: data}}`. The options
+//! may also stand next to `type`. A block with only a `name` selects a service that the cluster's
+//! operator has defined.
 
 use std::collections::BTreeMap;
 
@@ -59,6 +63,8 @@ pub(super) fn read(
     let Some(mut tree) = yaml::load(text, report) else {
         return;
     };
+    // Substitute after parsing, so that a value cannot change the structure of the YAML, and spans
+    // still match the file.
     tree.rewrite(|text| substitute(text, variables));
     let Some(map) = find_services(tree.root(), report) else {
         return;
@@ -107,6 +113,7 @@ pub(super) fn read(
         let notifier = read_notifier(&found, report);
         configuration.notifier = configuration.notifier.take().or(notifier);
     }
+    // Accepted for compatibility. There is only one pickler, so nothing is stored.
     if let Some(found) = service(&["pickler"], report) {
         found.check_kind(&["pickle"], report);
     }
@@ -437,6 +444,7 @@ fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracke
 fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> {
     if plugin::is_plugin(service.kind) {
         let options = plugin::options(service.block, report);
+        // Take the last `when`, since options under `config` override those next to `type`.
         let when = options
             .iter()
             .copied()
@@ -556,6 +564,7 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
     if endpoint.is_none() && kind.ends_with("minio") {
         endpoint = Some(MINIO_DEFAULT_ENDPOINT.to_owned());
     }
+    // `read_location` has reported an unset `$variable`; do not also report it as an invalid URL.
     let endpoint_field = options
         .as_ref()
         .and_then(|options| options.get("endpoint_url"));

@@ -30,6 +30,7 @@ pub(super) fn read(
 ) -> Option<StepFunctionsSettings> {
     let options = service.options(key_tables::STEP_FUNCTIONS, report);
     let get = |name: &str| options.as_ref()?.non_empty(name);
+    // An empty default marks a required option.
     let mut text = |name: &str, default: &str| match get(name) {
         Some(field) => Some(field.text(report)?.value.to_owned()),
         None if !default.is_empty() => Some(default.to_owned()),
@@ -57,6 +58,7 @@ pub(super) fn read(
         network.insert("AssignPublicIp".to_owned(), toggle);
     }
 
+    // Give up only now, so that the errors in the other options are reported too.
     let cluster = cluster?;
     let task_definition = task_definition?;
     Some(StepFunctionsSettings {

@@ -25,7 +25,8 @@ pub(super) fn first_placeholder(text: &str) -> Option<String> {
     first
 }
 
-/// Maps each name in a text to a placeholder for itself.
+/// Gives each `$name` in a text its own name as a dummy value, so that a configuration can be read
+/// without its environment.
 pub(crate) fn placeholders(text: &str) -> BTreeMap<String, String> {
     let mut names = BTreeMap::new();
     replace(text, |name| {

@@ -1,4 +1,7 @@
 //! Conversion of the Argo options of Magnus and runnable.
+//!
+//! Nested options are flattened: `argoWorkflow.metadata.namespace` becomes `namespace`. Options
+//! without an equivalent are commented out, with a note on what to use instead.
 
 use super::edits::{Edit, add_before, apply, comment_out, remove};
 use super::yaml_rules::{maps_in, syntax_errors, text_of, walk, with_root};
@@ -77,6 +80,7 @@ const REPLACED: [(&str, &str); 12] = [
 pub fn translate(conversion: &mut Conversion) {
     let original = conversion.text.clone();
     rename_override_options(conversion);
+    // Parse again for each option, because every move shifts the offsets.
     for (old, new) in MOVED {
         let text = &conversion.text;
         let edits = with_root(text, |root| move_option(text, options(root)?, old, new));
@@ -135,7 +139,7 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
     edits.dedup_by(|inner, outer| inner.range.start < outer.range.end);
     let new = apply(old, edits);
 
-    // An alias may need an anchor in these lines.
+    // Commenting out an anchor breaks its aliases. In that case, keep the text and only add notes.
     let is_readable = syntax_errors("", &new).is_none();
     for unsupported in remaining {
         let name = unsupported.path.rsplit('.').next().unwrap_or_default();
@@ -177,7 +181,7 @@ fn unsupported_options(text: &str) -> Vec<UnsupportedOption> {
     with_root(text, |root| {
         let Some(options) = options(root) else { return };
         collect_unsupported(options, "", None, &mut found);
-        // The whole workflow can have a `parallelism`.
+        // `parallelism` is supported at the top level, where it limits the whole workflow.
         found.retain(|unsupported| unsupported.path != ".parallelism");
         let overrides = options.get("overrides").and_then(|(_, all)| all.as_map());
         for (name, settings) in overrides.into_iter().flat_map(Map::iter) {
@@ -291,6 +295,7 @@ fn move_option(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec
             return None;
         }
         last = entry;
+        // A parent with other entries must stay, so the removal starts below it.
         if parent.iter().count() > 1 {
             removed = entry;
         }

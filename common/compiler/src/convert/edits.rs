@@ -1,4 +1,8 @@
 //! Edits of a YAML text that preserve its layout and comments.
+//!
+//! Serializing a parsed tree would lose both, so `dagmar convert` replaces byte ranges instead. An
+//! entry is identified by the offset of its key. Block style has one entry per line; flow style is
+//! `{a: 1, b: 2}`.
 
 use std::ops::Range;
 
@@ -11,6 +15,7 @@ pub struct Edit {
 
 /// Applies edits that do not overlap.
 pub fn apply(text: &str, mut edits: Vec<Edit>) -> String {
+    // Edit from the end, so that the offsets of the remaining edits stay valid.
     edits.sort_by_key(|edit| std::cmp::Reverse(edit.range.start));
     // An alias yields the same edits as its anchor.
     edits.dedup();

@@ -1,4 +1,8 @@
 //! Rewrites the imports of Python programs and steps to use `dagmar`.
+//!
+//! For example, `import magnus` becomes `import dagmar as magnus`. There is no Python parser here:
+//! statements are found line by line in a copy whose strings and comments are blanked out, and the
+//! edits are applied to the original at the same offsets.
 
 use std::ops::Range;
 
@@ -7,6 +11,7 @@ use dagmar_common::graph::is_inside;
 use super::edits::{Edit, apply};
 use super::{Conversion, ConversionNote};
 
+/// Embedded for its `__all__`, so that there is no second list of the SDK's names to maintain.
 const SDK_INIT_SOURCE: &str = include_str!("../../../../sdk/python/src/dagmar/__init__.py");
 const LEGACY_PACKAGES: [&str; 2] = ["magnus", "runnable"];
 /// The package of runnable's plugins.
@@ -247,7 +252,7 @@ impl ImportedNames {
             .unwrap_or_default()
             .trim_start();
 
-        // Joining continuation lines preserves their length.
+        // Replace line continuations by as many spaces, so that offsets stay valid.
         let before = rest.len() - names.len();
         let names = names.replace("\\\n", "  ").replace("\\\r\n", "   ");
         let end = if names.starts_with('(') {

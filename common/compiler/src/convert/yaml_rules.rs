@@ -1,4 +1,7 @@
 //! Conversion rules for pipelines and configurations.
+//!
+//! A rule only proposes edits. They are kept if the file still compiles to the same graph or
+//! configuration, so a rule need not know every case in which it would change the meaning.
 
 use std::sync::Arc;
 
@@ -136,7 +139,7 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
     let (before, diagnostics) = read(&conversion.text);
     let mut unresolved = notes(&diagnostics);
     if conversion.text != text {
-        // Notes refer to lines of the original file.
+        // Notes must cite lines of the original file, but these came from the edited text.
         for note in unresolved.iter_mut() {
             note.lines.clear();
         }
@@ -305,6 +308,7 @@ fn rename_as_is(_: &str, root: Map<'_>) -> Vec<Edit> {
 }
 
 fn add_python_command_type(text: &str, root: Map<'_>) -> Vec<Edit> {
+    // Python is the default command type only under `dag:`, which a later rule removes.
     if root.get("dag").is_none() {
         return Vec::new();
     }
@@ -341,8 +345,10 @@ fn unwrap_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
         .unwrap_or_default()
 }
 
+/// The fallback for when [`unwrap_dag`] alone changes the graph: spells out what `dag:` implies.
 fn unwrap_dag_with_its_defaults(text: &str, root: Map<'_>) -> Vec<Edit> {
     let mut edits = unwrap_dag(text, root);
+    // The first edit deletes the `dag:` line. Put the defaults in its place.
     if let Some(first) = edits.first_mut() {
         let defaults = [
             ("import_as", "[magnus, runnable]"),

@@ -1,4 +1,8 @@
 //! Diagnostics: errors and warnings about a text, each with a code, a location and help.
+//!
+//! Every stage of the compiler adds to a `Report` and carries on, so the user sees all errors at
+//! once. Because the report is passed everywhere, it also holds the context of the compilation,
+//! such as the configuration. `Report::finish` turns it into the public [`Diagnostics`].
 
 mod code;
 mod render;
@@ -115,6 +119,7 @@ impl Diagnostics {
         for (mine, theirs) in self.omitted.iter_mut().zip(other.omitted) {
             *mine += theirs;
         }
+        // The sort is stable, so the diagnostics of each file keep their order.
         self.items.sort_by_key(|diagnostic| diagnostic.severity);
         self
     }
@@ -427,6 +432,8 @@ fn excerpts(source: &Source<'_>, marks: Vec<LabeledSpan>) -> Vec<Excerpt> {
             line + EXCERPT_LINES_MAX >= excerpt.first_line && line <= last + EXCERPT_LINES_MAX
         });
         match near {
+            // Grow the excerpt to include this line. Marks are relative to the excerpt's start, so
+            // they shift if it grows upwards.
             Some(excerpt) => {
                 let first = excerpt.first_line.min(line);
                 let last = (excerpt.first_line + excerpt.text.matches('\n').count()).max(line);

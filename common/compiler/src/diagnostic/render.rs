@@ -23,6 +23,7 @@ impl Diagnostics {
         let renderer = renderer.decor_style(DecorStyle::Ascii).term_width(WIDTH);
         let mut out = String::new();
         for diagnostic in self.iter().take(SHOWN_MAX) {
+            // The renderer prints the prefix itself. Only its width matters here.
             let head = match diagnostic.severity {
                 Severity::Error => "error[E0000]: ",
                 Severity::Warning => "warning[E0000]: ",

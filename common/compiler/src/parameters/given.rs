@@ -1,4 +1,8 @@
 //! The values that a user gave, before any type is applied to them.
+//!
+//! They are needed when the compiler does not know the types: a Python pipeline converts its own
+//! arguments, and only the coordinator has the declarations of a deployed pipeline. The spelling is
+//! kept, because `1.10` may turn out to be a string.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +33,7 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
         .file
         .and_then(|(file, text)| from_file(file, text))
         .unwrap_or_default();
+    // The values of an earlier run override the file, but not the sources below.
     for (name, _) in sources.inherited {
         given.remove(&**name);
     }
@@ -38,7 +43,7 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
                 continue;
             };
 
-            // Steps receive strings in quotes.
+            // Dagmar sets these variables for steps with strings in quotes, so remove the quotes.
             let unquoted = ParameterKind::Text
                 .parse_variable(text)
                 .and_then(|parsed| parsed.as_text());
@@ -78,7 +83,7 @@ fn from_file(file: &str, text: &str) -> Option<BTreeMap<String, GivenValue>> {
     let mut report = Report::new(&source);
     let tree = yaml::load(text, &mut report)?;
 
-    // JSON needs no sign in an exponent, whereas YAML reads `1e5` as a string.
+    // Prefer the JSON reading if the file is JSON: there `1e5` is a number, in YAML a string.
     let json: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
     let mut given = BTreeMap::new();
     for (name, value) in tree.root().as_map()?.iter() {

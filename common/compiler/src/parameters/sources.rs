@@ -1,4 +1,8 @@
 //! The sources of parameters: a file, an earlier run, the environment, arguments.
+//!
+//! `initial_values` calls these functions from the lowest precedence to the highest, and each
+//! overwrites the values so far. They skip "converted" parameters, whose text a Python pipeline has
+//! already parsed; those arrive through `from_program`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -41,7 +45,7 @@ pub(super) fn from_file(
         }
     };
 
-    // JSON needs no sign in an exponent, whereas YAML reads `1e5` as a string.
+    // Prefer the JSON reading if the file is JSON: there `1e5` is a number, in YAML a string.
     let json: Map<String, Json> = serde_json::from_str(source.text).unwrap_or_default();
     for (name, value) in map.iter() {
         if !parameter::is_name(name.value) {
@@ -76,6 +80,7 @@ pub(super) fn from_earlier_run(
     report: &mut Report<'_>,
 ) {
     for (name, recorded) in inherited {
+        // A value that will be replaced must not cause an error, since `-p` is how to fix one.
         if declared.is_converted(name) || declared.is_given(name) {
             continue;
         }

@@ -1,4 +1,7 @@
 //! The key `with`, and the parameters that a step refers to by name.
+//!
+//! In `with: {df: $train, n: 3}`, `df` takes the value of `train`, and `n` is a literal. References
+//! are only collected here; `compile::references` checks them once all steps are known.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -1,4 +1,7 @@
 //! The keys `cache` and `trace`, of a pipeline or a task.
+//!
+//! A trace records what a step read and wrote. The cache uses traces to decide whether an earlier
+//! result still holds, so a cached step is always traced.
 
 use dagmar_common::graph::{CacheDefaults, CachePolicy, Function, Task, TaskCommand};
 use dagmar_common::limits::IGNORED_VARIABLES_MAX;
@@ -62,6 +65,8 @@ pub(super) fn apply(
         return warn_of_unkeyed_variables(&task.function, fields, report);
     }
 
+    // A cache hit would skip the side effects of an `idempotent: false` step. An inherited `cache`
+    // is reduced to tracing; the step's own `cache` is an error.
     task.cache = None;
     task.trace = true;
     if let Some(cache) = fields.get("cache") {

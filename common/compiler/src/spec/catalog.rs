@@ -28,7 +28,8 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
     let step_dir = fields.text("compute_data_folder", report);
     let configuration = report.configuration.clone();
 
-    // The variables of a configuration are already substituted.
+    // The configuration's variables are already substituted. Escape the result, so that a remaining
+    // `${x}` is not taken for a parameter.
     let configured_dir = configuration.data_folder.as_deref().map(Template::escape);
     let base_dir = step_dir
         .map(|step_dir| step_dir.value)
@@ -118,6 +119,7 @@ pub(super) fn read_pattern(
         _ => text.value.to_owned(),
     };
 
+    // Placeholders have no values yet, so validate the pattern with a dummy in their place.
     let Err(reason) = PathPattern::validate(&Template(&pattern).filled_with("x")) else {
         return Some(pattern);
     };

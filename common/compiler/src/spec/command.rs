@@ -20,6 +20,7 @@ pub(crate) fn read(
     let type_field = step.get("command_type");
     let kind = type_field.and_then(|field| read_type(field, report));
     let has_invalid_type = type_field.is_some() && kind.is_none();
+    // A polling step of `type: wait` has its command under `until`.
     let Some(field) = step.get("command").or_else(|| step.get("until")) else {
         let message = format!("step `{}` is missing `command`", sanitize(name.value));
         if !step.has_misspelling_of("command") {
@@ -63,6 +64,7 @@ pub(crate) fn read(
             .note(field.key.span, "a list runs without a shell")
             .help("write the command as a string");
     }
+    // Give up only now, so that errors in the command are reported along with the invalid type.
     if has_invalid_type {
         return None;
     }

@@ -1,4 +1,8 @@
 //! Composite steps: their modes and branches.
+//!
+//! A composite contains other steps. Its branches are the groups of steps inside it, and its mode
+//! says how they run: once per item, in parallel, in a loop, and so on. The readers below read
+//! their keys first and apply `?` afterwards, so that one error does not hide the others.
 
 use std::collections::HashMap;
 
@@ -77,6 +81,7 @@ impl<'t> CompositeReader<'_, 't> {
             index_as,
             max_parallel,
         };
+        // Lowering relies on this order: the body first, then the reducer.
         let bodies = std::iter::once(body?).chain(reducer);
         Some((
             mode,
@@ -122,6 +127,8 @@ impl<'t> CompositeReader<'_, 't> {
         let path = self.required("dag_definition", report)?.text(report)?;
         let arguments = self.arguments(report);
         let mut graph = nested_pipelines::compile(path, &self.defaults.caching, report)?;
+        // Only the outermost pipeline has a limit for the run. That of a nested file caps each of
+        // its tasks instead.
         let limit = min_time_limit(graph.time_limit.take(), self.defaults.time_limit);
         for task in &mut graph.tasks {
             task.time_limit = min_time_limit(task.time_limit, limit);
@@ -147,6 +154,8 @@ impl<'t> CompositeReader<'_, 't> {
             }
 
             let parameter = read_parameter_name(from, report)?.value.to_owned();
+            // The section is compiled at run time, without this file or the configuration, so the
+            // graph must carry everything that it inherits.
             let data_folder = report.configuration.data_folder.clone();
             let secrets = self.defaults.secrets.clone();
             let executor = report.configuration.executor_plugin().cloned();
@@ -309,6 +318,7 @@ impl<'t> CompositeReader<'_, 't> {
                     name: name.value,
                     body,
                 }),
+                // Keep reading, to report the errors of the remaining branches.
                 _ => branches = None,
             }
         }

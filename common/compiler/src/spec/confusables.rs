@@ -1,4 +1,7 @@
 //! Detection of names that look the same but differ in their Unicode form.
+//!
+//! For example, `é` can be one code point, or `e` followed by a combining accent. Names are
+//! compared in Normalization Form C (NFC).
 
 use std::collections::HashMap;
 

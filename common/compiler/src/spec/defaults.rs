@@ -1,4 +1,7 @@
 //! Task settings that steps inherit from their file: `env`, `shell`, `python`, `cache` and others.
+//!
+//! `Defaults::with_overrides` is applied twice: to the top level of the file, and then to each
+//! task. So both places accept the same syntax, and the task's value wins.
 
 use dagmar_common::graph::{
     CacheDefaults, PythonEnvironment, PythonFunction, SecretSource, Shell, TaskEnvironment,
@@ -95,6 +98,8 @@ impl Defaults<'_> {
             merged.environment.container = read_image(field, report);
         }
         if let Some(field) = fields.get("python") {
+            // `python` is an environment to build, `false`, or the path of an interpreter. Each
+            // form clears what was inherited in another form.
             (merged.python, merged.environment.python) = match field.value.view() {
                 View::Map(_) => (None, python_environment::read(field, report)),
                 _ if !names_interpreter(field) => (None, None),

@@ -1,4 +1,8 @@
 //! Reading of mappings whose keys are checked against a table.
+//!
+//! A reader such as `Field::text` reports a wrong value itself and returns `None`. Callers
+//! therefore skip the value or use a default without another message; the reported error still
+//! fails the compilation.
 
 use super::key_tables::Keys;
 use super::unknown_keys::{self, Suggestion};

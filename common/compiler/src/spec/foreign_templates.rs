@@ -111,7 +111,8 @@ pub(super) fn check(scalar: Scalar<'_>, usage: Usage, report: &mut Report<'_>) {
             Usage::Value => "; only `command` is expanded by a shell, so do this there",
         };
 
-        // Escapes and folded lines make the value differ from its source.
+        // Search the source for the template, because escapes and folded lines shift the offsets.
+        // If it is not found there, mark the whole scalar.
         let start = scalar.span.start as usize;
         let written = report.source.text.get(start..scalar.span.end as usize);
         let offset = written
@@ -207,7 +208,8 @@ fn strip_name<'e>(names: &str, expression: &'e str) -> Option<&'e str> {
             }
             None => {
                 let rest = expression.strip_prefix(name)?;
-                // Unlike an assignment or an increment in awk.
+                // Accept only what continues a template expression, so that awk's `{{ts=1}}` or
+                // `{{ts++}}` is not reported.
                 let continues = [".", "(", "|", " |", " + ", " - "]
                     .iter()
                     .any(|operator| rest.starts_with(operator));

@@ -43,6 +43,7 @@ pub(super) fn read(
     let Function::Process(command) = function else {
         return ImplicitRequests::default();
     };
+    // Without a file stack, as for a generated section, the compiler may not read files.
     let Some(files) = &report.files else {
         return ImplicitRequests::default();
     };
@@ -119,7 +120,8 @@ fn read_code(path: &Path) -> Option<String> {
         return Some(text);
     }
 
-    // Each line of a cell is a JSON string.
+    // Each line of a cell is a JSON string. Unquoting them roughly is enough to find calls and
+    // imports.
     Some(
         text.replace("\\\"", "'")
             .replace("\\n", "\n")

@@ -1,4 +1,7 @@
 //! The keys of a map that define its items, and how many of them may fail.
+//!
+//! A map runs its branch once per item. Items come from a parameter (`iterate_on: cities`), or are
+//! all combinations of several lists (`matrix: {rate: [1, 2], city: $cities}`).
 
 use std::collections::HashMap;
 
@@ -42,6 +45,8 @@ pub(super) fn read<'t>(
         }
     };
 
+    // The keys of a matrix already name the parts of an item, so `iterate_as` is optional there. A
+    // batch is a list of items, and needs a name.
     let item_field = if matrix.is_some() && batch.is_none() {
         fields.get("iterate_as")
     } else {
@@ -171,6 +176,7 @@ pub(super) fn read_allowance(
         return None;
     };
 
+    // `Some(None)` is no limit, and `None` is an invalid value.
     let max = match field.value.view() {
         View::Invalid => return None,
         View::Scalar(scalar) if scalar.text == "all" => Some(None),

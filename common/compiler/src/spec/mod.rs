@@ -1,4 +1,8 @@
 //! The typed pipeline: keys and values are checked, references are not resolved yet.
+//!
+//! This is the stage between the YAML tree and the graph. Each submodule reads one key or a group
+//! of keys. Names keep their spans, so that `compile` can point at them; `'t` is the lifetime of
+//! the tree that they borrow from.
 
 mod arguments;
 mod cache;

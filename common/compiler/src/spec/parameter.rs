@@ -1,4 +1,7 @@
 //! Declared parameters: either a plain value, or a mapping with type, default and description.
+//!
+//! `n: 3` is short for `n: {type: integer, default: 3}`. A plain value can itself be a mapping, so
+//! the keys of a mapping decide which form it is.
 
 use dagmar_common::graph::ParameterKind;
 use dagmar_common::parameter;
@@ -117,6 +120,8 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
         }
 
         parameters.extend(match value.view() {
+            // Read `{defualt: 3}` as a declaration too, so that the typo is reported instead of
+            // becoming the value.
             View::Map(map) if is_declaration(map) || is_misspelled(map) => {
                 read_declaration(name, map, report)
             }
@@ -194,6 +199,7 @@ fn read_declaration<'t>(
             check_templates(field.value, report);
             Some((field, to_value(field.value, report)?))
         }
+        // The typo was reported. Drop the parameter, or its value would be reported as missing too.
         None if fields.has_misspelling_of("default") => return None,
         None => None,
     };

@@ -1,4 +1,7 @@
 //! The top level of a pipeline file, and its sections.
+//!
+//! Two layouts are accepted: Dagmar's, with `steps` at the top level, and that of Magnus and
+//! runnable, with the same keys under `dag:`. The second also selects the defaults of those tools.
 
 use dagmar_common::graph::{StepNameError, check_step_name};
 use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
@@ -192,6 +195,7 @@ pub(crate) fn read_section<'t>(
         View::Scalar(_) | View::Invalid => return field.reject("a mapping", report),
     };
 
+    // A named section is expanded at each use, so a small file can describe a huge graph.
     if !report.charge_steps(map.len()) {
         let max = PIPELINE_STEPS_MAX;
         let message = format!(
@@ -222,6 +226,7 @@ pub(crate) fn read_section<'t>(
 
 /// Warns about an annotation (`x-…`) among the steps that looks like a step.
 fn warn_of_step_like_annotation(name: Spanned<&str>, value: Yaml<'_>, report: &mut Report<'_>) {
+    // A mapping with an anchor is a template for other steps, and is not meant to run.
     if matches!(value.view(), View::Map(_)) && !value.has_anchor() {
         let message = format!("`{}` is an annotation, not a step", sanitize(name.value));
         let help = "keys that start with `x-` are ignored; rename the step to run it";

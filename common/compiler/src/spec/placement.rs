@@ -1,4 +1,7 @@
 //! The placement of a task: `resources` besides CPUs, `requires`, `priority`.
+//!
+//! Placement decides which worker may run a task, and how soon. Besides `memory` and `gpus`, a
+//! resource can have any name that workers offer. CPUs are read in `retry_and_limits`.
 
 use dagmar_common::graph::{
     self, GPUS, MEMORY, Placement, RESOURCE_NAME_RULE, amount_of, is_resource_name, parse_bytes,

@@ -1,4 +1,5 @@
-//! Services of `type: exec:NAME`.
+//! Services of `type: exec:NAME`, which an external program (a plugin) implements. Executors,
+//! stores, notifiers and secrets providers all use this syntax.
 
 use dagmar_common::plugin::Plugin;
 use serde_json::Map;

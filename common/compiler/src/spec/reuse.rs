@@ -1,4 +1,7 @@
 //! The key `reuse`: which steps a resident process can serve.
+//!
+//! A resident process is a Python interpreter that stays alive between attempts, so that they share
+//! expensive setup such as loading a model.
 
 use dagmar_common::graph::Task;
 
@@ -19,6 +22,7 @@ pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
         return;
     }
 
+    // `mutex` implies `exclusive`. Name the key that the user wrote.
     let (key, help) = match task.mutex {
         Some(_) => (
             "mutex",

@@ -1,4 +1,7 @@
 //! The keys about a pipeline as a whole: `partition`, `on`, `max_runs`, `deadline` and `notify`.
+//!
+//! They say when runs start and who is told about them. A partition is the period, such as one day,
+//! whose data a run processes. A bound parameter gets its value from the partition or the schedule.
 
 use dagmar_common::graph::{
     AlertEvent, AlertRule, ObjectTrigger, PIPELINE_NAME_RULE, ParameterKind, Partitioning,
@@ -50,6 +53,8 @@ pub(super) fn read(
         return PipelineSettings::default();
     }
     let partition = fields.get("partition");
+    // Take the name from the YAML, so that an invalid partition does not also make its placeholder
+    // in `on.objects` an error.
     let partition_name = partition
         .and_then(|field| field.value.as_map()?.iter().next())
         .map(|(name, _)| name.value);
@@ -157,6 +162,7 @@ fn partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitionin
     let mut partitioning = Partitioning {
         name: name.to_owned(),
         period: period?,
+        // Set below: parsing `from` needs a calendar, which is built from the other fields.
         first: PartitionNo(0),
         time_zone: zone?,
     };
@@ -308,6 +314,7 @@ fn object_trigger(
         return None;
     }
 
+    // Remove the one allowed placeholder, such as `${day}`. Any that remains is an error.
     let placeholder = partition.map(|name| format!("${{{name}}}"));
     let rest = placeholder
         .as_ref()

@@ -1,4 +1,8 @@
 //! Parsing of a step of any type.
+//!
+//! The keys that link steps (`next`, `on_failure`, `needs`, `when`) are read here, and `type`
+//! selects the reader for the rest. A step with errors is still returned, so that references to its
+//! name do not cause more errors.
 
 use dagmar_common::graph::{Catalog, Function, Task, TaskCommand};
 use dagmar_common::limits::STEP_DESCRIPTION_BYTES_MAX;
@@ -276,6 +280,7 @@ pub(super) fn read_task<'t>(
     if environment.container.is_some() {
         environment.python = None;
     }
+    // A mutex is a pool with one slot, and replaces a pool inherited from the file.
     let pool = if policy.mutex.is_some() {
         None
     } else {
@@ -310,7 +315,7 @@ pub(super) fn read_task<'t>(
         reuse::check(&task, fields, report);
     }
 
-    // A poll asks about the present, so it never takes the pipeline's `cache`.
+    // A polled command checks external state that changes, so a cached result would be stale.
     if task.poll.is_none() {
         cache::apply(settings.caching, fields, &mut task, report);
     }

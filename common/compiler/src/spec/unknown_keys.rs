@@ -1,4 +1,7 @@
 //! The diagnostic for a key that its mapping does not have.
+//!
+//! The help guesses what was meant: a typo (`comand`), the word of another tool (`depends_on`), or
+//! a valid key in the wrong place (`iterate_on` in a task).
 
 use super::foreign_keys::{self, ForeignKey};
 use super::key_tables::{
@@ -121,6 +124,7 @@ pub(super) fn reject(key: Spanned<&str>, keys: &Keys, owner: &str, report: &mut 
         return;
     }
     let message = format!("unknown key `{}` in {owner}", sanitize(name));
+    // The error will only be counted, so skip the search for a suggestion.
     if report.is_full() {
         report.error(DiagnosticCode::UnknownKey, key.span, message);
         return;
@@ -128,6 +132,8 @@ pub(super) fn reject(key: Spanned<&str>, keys: &Keys, owner: &str, report: &mut 
 
     let help = match Suggestion::find(name, keys) {
         Some(suggestion) => {
+            // A misspelt `needs` leaves an edge out. Suppress the warnings that would follow from
+            // that.
             report.lacks_edges |= suggestion
                 .replacement()
                 .is_some_and(|replacement| EDGE_KEYS.contains(&replacement));

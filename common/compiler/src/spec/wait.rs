@@ -1,4 +1,7 @@
 //! Steps that wait: `type: approval`, `type: wait` and `type: run`.
+//!
+//! They wait for a person, for a time, and for a run of a deployed pipeline. The exception is
+//! `type: wait` with `until`: it polls a command, so it compiles to a task.
 
 use dagmar_common::graph::{
     Approvers, PIPELINE_NAME_RULE, PollPolicy, Task, Wait, is_pipeline_name,
@@ -168,6 +171,7 @@ pub(super) fn read_run<'t>(
 
 fn read_time(field: Field<'_>, report: &mut Report<'_>) -> Option<Wait> {
     let text = read_template(field, report)?;
+    // A time with placeholders can only be checked at run time.
     if Template(text).placeholders().next().is_none()
         && let Err(error) = Wait::parse_time(text)
     {

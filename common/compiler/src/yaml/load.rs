@@ -1,4 +1,8 @@
 //! The YAML loader: builds the tree, reports errors of YAML itself, and enforces its bounds.
+//!
+//! The parser emits events, and the loader keeps a stack of the collections that are still open. An
+//! alias shares the node of its anchor, but later stages visit that node once per alias. So the
+//! limits count the expanded document, which stops a "billion laughs" file of nested aliases.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -233,6 +237,8 @@ impl<'t> Loader<'_, '_, 't> {
     }
 
     fn alias(&mut self, anchor: usize, span: SourceSpan) -> ControlFlow<()> {
+        // The parser knows the anchor, so it can only be missing because its node is still open, as
+        // in `&a [*a]`.
         let Some(subtree) = self.anchors.get(&anchor).copied() else {
             let message = "this alias is inside its own anchor";
             self.report.error(DiagnosticCode::Alias, span, message);
@@ -264,6 +270,7 @@ impl<'t> Loader<'_, '_, 't> {
         if anchor != NO_ANCHOR {
             self.anchors.insert(anchor, subtree);
         }
+        // The parser limits the nesting as written, but an alias adds the height of its anchor.
         if self.open.len() + subtree.height > PIPELINE_DEPTH_MAX + 1 {
             self.report_depth(span);
             return ControlFlow::Break(());
@@ -320,6 +327,7 @@ impl<'t> Loader<'_, '_, 't> {
             }
         }
 
+        // Merge last: overriding a merged key is not a duplicate, wherever `<<` stands.
         self.reject_duplicates(&mut entries);
         for merge in merges {
             self.merge(merge, &mut entries);
@@ -383,6 +391,7 @@ impl<'t> Loader<'_, '_, 't> {
             Content::Map(_) => vec![value],
             Content::List(items) => items.clone(),
             Content::Invalid => return,
+            // Rejected in the loop below.
             Content::Text { .. } => vec![value],
         };
 

@@ -1,4 +1,7 @@
 //! Scalars in YAML's core schema: `yes`, `no`, `on` and `off` are text.
+//!
+//! A plain scalar is one without quotes, whose spelling decides its type. Numbers are converted to
+//! JSON as text, never through `f64`, so that no digits are lost.
 
 use dagmar_common::value::Value;
 

@@ -1,4 +1,8 @@
 //! The archive of a run in bytes: a manifest, and segments with the records of its nodes.
+//!
+//! A run that has ended leaves the state machine for an immutable archive. Its run log is split
+//! into *segments* of limited size, so that a reader needs only one in memory. The *manifest* has
+//! the record of the run itself, and the digest of each segment. This module does no I/O.
 
 use bincode::{Decode, Encode};
 use thiserror::Error;
@@ -66,6 +70,7 @@ pub fn encode_entry(entry: &RunLogEntry, out: &mut Vec<u8>) {
 /// Decodes the first entry in `bytes` and returns it with its length.
 pub fn decode_entry(bytes: &[u8]) -> Result<(RunLogEntry, usize), ArchiveDecodeError> {
     match encoding::decode_first(bytes)? {
+        // Archives can be imported, and a few forged bytes could unfold to billions of frames.
         (RunLogEntry::Repeated(repeated), _) if !repeated.is_valid() => {
             Err(ArchiveDecodeError::FoldedFrames {
                 count: repeated.count,

@@ -1,4 +1,7 @@
 //! The field `data_catalog` of a step: every file that it got and put, with its hash.
+//!
+//! A record has only one hash for a directory, so its files are listed from the catalog. If the
+//! listing is gone, as after an import without files, the directory becomes a single entry.
 
 use std::io::{self, Write};
 
@@ -43,7 +46,7 @@ fn write_stage<W: Write>(
         let listed = list(&mut |path, content| {
             written = begin_entry(json, stage, &display_path(path), content.hash, content.size)
                 .and_then(|()| json.end_object());
-            // This only ends the listing; the caller gets the error of the output.
+            // Stop the listing if the write has failed. The original I/O error stays in `written`.
             written
                 .as_ref()
                 .copied()

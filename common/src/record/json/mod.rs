@@ -1,4 +1,9 @@
 //! The JSON run log, in the shape of Magnus's run logs with additional fields.
+//!
+//! Magnus is a workflow engine whose format Dagmar keeps. That format is nested: a composite step
+//! has `branches`, one for each *frame* (item, branch or iteration), and each of those has `steps`.
+//! Our entries are a flat, depth-first stream, so the writer keeps a stack of open objects, and
+//! closes them when an entry's path shows that they have ended.
 
 mod data_catalog;
 mod run_config;
@@ -92,6 +97,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         unfold(entry, &mut |entry| match entry {
             RunLogEntry::Node(node) => self.node(node),
             RunLogEntry::Frame(frame) => self.frame(frame.path, &frame.label, frame.status),
+            // `unfold` has already expanded these into frames and nodes.
             RunLogEntry::Repeated(_) => Ok(()),
         })
     }
@@ -159,6 +165,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
             self.open.push(OpenObject::Composite(node));
             return Ok(());
         }
+        // Close the empty `branches`, which `write_head` has left open.
         self.json.end_object()?;
         step::write_tail(&mut self.json, &node, &self.names, self.lister)
     }
@@ -203,6 +210,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
                 step::write_tail(&mut self.json, &node, &self.names, self.lister)?;
             }
             Some(OpenObject::Frame { .. }) => {
+                // Its `steps`, and then the frame itself.
                 self.json.end_object()?;
                 self.json.end_object()?;
             }

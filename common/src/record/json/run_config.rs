@@ -1,4 +1,8 @@
 //! The `run_config` of a run log: the recorded configuration, and the graph as a `dag`.
+//!
+//! This part of the JSON run log says what was to run, not what happened. It follows the format of
+//! the workflow engine Magnus, which explains names such as `map_variable_placeholder`, and fields
+//! that are constant here, such as `execution_plan`.
 
 use std::io::{self, Write};
 
@@ -373,6 +377,7 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
     write_entries(json, &fields, "resources", &[])?;
     json.end_object()?;
 
+    // The rest is written generically, so a new field of tasks appears without a change here.
     for field in &fields {
         let name = field.name();
         let is_written = matches!(

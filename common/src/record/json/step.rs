@@ -1,4 +1,8 @@
 //! One step of a run log: the fields before and after its branches.
+//!
+//! The `branches` of a composite, such as the items of a map, are streamed into the middle of its
+//! JSON object. So the run log writer calls `write_head`, writes any branches, and calls
+//! `write_tail`.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -304,6 +308,7 @@ fn write_attempt_parameters<W: Write>(
         .peekable();
     let mut omitted = Vec::new();
     json.object_field("parameters")?;
+    // Merge two lists that are sorted by name. Where both have a name, the attempt's value wins.
     for (name, value) in &header.record.initial_parameters {
         while let Some((overlay_name, overlay_value)) =
             overlay.next_if(|(overlay_name, _)| overlay_name < name)

@@ -1,4 +1,8 @@
 //! An index from step names to nodes, so that a million lookups stay cheap.
+//!
+//! A run log names steps by dot path, such as `each.3.fit`, and readers need the definition of
+//! each. [`Graph::resolve_path`] searches sections linearly, which would make reading a large log
+//! quadratic.
 
 use std::collections::HashMap;
 

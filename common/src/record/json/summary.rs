@@ -16,6 +16,7 @@ pub fn write_summary<W: Write>(json: &mut JsonWriter<W>, summary: &RunSummary) -
     json.text_field("reason", &summary.reason)?;
     json.text_field("tag", &summary.tag)?;
     json.text_field("pipeline", &summary.pipeline)?;
+    // Only a run of a deployed pipeline has a version.
     if summary.version > 0 {
         json.field("version", summary.version)?;
         json.text_field("trigger", summary.trigger.as_str())?;

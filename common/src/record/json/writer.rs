@@ -1,4 +1,7 @@
 //! A streaming JSON writer.
+//!
+//! A run log can be too large to build as a tree in memory. This writer emits each piece at once,
+//! and tracks only what it needs for commas and indentation.
 
 use std::io::{self, Write};
 
@@ -105,6 +108,7 @@ impl<W: Write> JsonWriter<W> {
 
     fn end(&mut self, bracket: &[u8]) -> io::Result<()> {
         self.depth -= 1;
+        // An empty collection stays on one line: `{}`.
         if !self.is_first {
             self.write_newline()?;
         }

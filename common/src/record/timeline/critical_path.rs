@@ -1,5 +1,9 @@
 //! The critical path: from the step that ended last or is still running, backwards through the
 //! dependency that ended last.
+//!
+//! These are the steps that determined how long the run took. The timeline computes the path
+//! separately for each frame (the root, or an item or branch), in which a composite counts as one
+//! node.
 
 use crate::graph::Graph;
 use crate::ids::{LogIndex, NodeNo, SectionNo};
@@ -54,6 +58,7 @@ pub(super) fn critical_nodes(graph: &Graph, number: SectionNo, ends: &[NodeEnd])
         })
     };
 
+    // Find the end of the path.
     let mut last = None;
     let mut last_before_finalizers = None;
     for node in section.nodes() {
@@ -66,6 +71,7 @@ pub(super) fn critical_nodes(graph: &Graph, number: SectionNo, ends: &[NodeEnd])
         }
     }
 
+    // Edges point forwards, so first note for each node which predecessor held it up longest.
     let mut latest_dependency: Vec<Option<Candidate>> = vec![None; section.len() as usize];
     for node in section.nodes() {
         // A finalizer depends on all other steps, without edges.
@@ -79,6 +85,7 @@ pub(super) fn critical_nodes(graph: &Graph, number: SectionNo, ends: &[NodeEnd])
         }
     }
 
+    // Follow those predecessors back from the end.
     let mut is_critical = vec![false; ends.len()];
     let mut next = last;
     while let Some(Candidate { node, .. }) = next {

@@ -1,4 +1,7 @@
 //! The time during which a set of steps ran.
+//!
+//! A diagram shows one duration for all items of a map. If some ran on Monday and a retry ran the
+//! rest on Friday, that must not be four days, so the two groups are tracked separately.
 
 use super::{end_time, generation_start, start_time};
 use crate::record::{NodeRecord, RunRecord};

@@ -1,4 +1,8 @@
 //! Eviction from a blob cache: the least recently used blobs go first, and pinned blobs stay.
+//!
+//! A cache is a [`BlobStore`] whose blobs can be fetched again from another store. It has no index:
+//! eviction scans the directory and sorts by modification time. Scans run only after enough bytes
+//! have been added, so the size limit is approximate.
 
 use std::collections::HashMap;
 use std::fs;
@@ -44,6 +48,7 @@ impl Drop for PinnedBlobs<'_> {
     fn drop(&mut self) {
         let mut pinned = self.store.pinned();
         for blob in &self.blobs {
+            // The entry is put back only if somebody else still pins the blob.
             if let Some(count @ 2..) = pinned.remove(blob) {
                 pinned.insert(*blob, count - 1);
             }
@@ -86,6 +91,7 @@ impl BlobStore {
 
     /// Returns false if the blob is pinned.
     fn evict_blob(&self, blob: Digest) -> Result<bool, Error> {
+        // Hold the lock during the removal, so that nobody pins the blob after the check.
         let pinned = self.pinned();
         if pinned.contains_key(&blob) {
             return Ok(false);
@@ -108,6 +114,7 @@ impl BlobStore {
         if added_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
             added_bytes.store(0, Ordering::Relaxed);
             let excess = |total: u64| total.saturating_sub(bytes_max);
+            // The blobs are committed already, so a failed eviction must not fail the commit.
             if let Err(error) = self.shrink(excess, MIN_CACHE_AGE, &HashMap::new()) {
                 tracing::warn!("cannot evict files: {error}");
             }
@@ -180,6 +187,7 @@ impl BlobStore {
         blobs.sort();
         let mut excess = excess(total);
         for (used, size, blob) in blobs {
+            // The oldest blobs come first: once one is too young to evict, so are the rest.
             if excess == 0 || used.elapsed().is_ok_and(|age| age < min_age) {
                 break;
             }

@@ -1,4 +1,8 @@
 //! Downloads pinned objects, and only the versions that were pinned.
+//!
+//! A submission *pins* an input in a bucket by recording its size and its `ETag` or version. The
+//! data is downloaded only when a step needs it. If the pinned version is gone by then, the
+//! download fails, so that two steps of a run never see different data.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -131,6 +135,7 @@ impl Transfer<'_> {
         let options = GetOptions {
             if_match: object.e_tag.as_ref().map(|e_tag| format!("\"{e_tag}\"")),
             version: object.version.clone(),
+            // A whole object is requested without a range, because an empty one has no valid range.
             range: (*range != (0..*size)).then(|| range.clone().into()),
             ..GetOptions::default()
         };
@@ -156,6 +161,7 @@ impl Transfer<'_> {
                 Ok(chunk) => chunk,
                 Err(error) => return Ok(CopyOutcome::Interrupted(self.read_error(&error))),
             };
+            // Surplus bytes from the server must not overwrite the next range of the file.
             let length = (range.end - range.start).min(chunk.len() as u64);
             file.write_all_at(&chunk[..length as usize], range.start)
                 .map_err(write_error)?;
@@ -187,7 +193,8 @@ impl Transfer<'_> {
                 self.stale("was replaced or deleted")
             }
             StoreError::NotFound { .. } => self.stale("was deleted"),
-            // A range beyond the end of an object that has shrunk has no error of its own.
+            // If the object has shrunk, a range beyond its end fails with a generic error. Look the
+            // object up to tell that from an outage.
             _ if self.download.size > RANGE_BYTES
                 && self.download.object.version.is_none()
                 && self

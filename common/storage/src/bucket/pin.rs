@@ -1,4 +1,8 @@
 //! Records which versions of objects an input consists of.
+//!
+//! Pinning an input such as `s3://data/images/` downloads nothing. It lists the objects, and builds
+//! a [`Tree`] with the URL, size and `ETag` or version of each. Keys are more permissive than file
+//! paths, so a listing that cannot become a directory is rejected here.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -48,6 +52,7 @@ pub(super) async fn look_up(
         return pin(url, object);
     }
     let error = Error::new(Code::NotFound, format!("object {url} not found"));
+    // This request only improves the message: the user may have meant a directory.
     Err(match store.list(Some(&url.key)).next().await {
         Some(Ok(_)) => error
             .with_detail("it is a prefix of other objects")
@@ -111,6 +116,7 @@ fn drop_parent_markers(url: &ObjectUrl, entries: &mut Vec<Entry>) -> Result<(), 
             .cmp(&b.path)
             .then_with(|| is_empty_file(b).cmp(&is_empty_file(a)))
     });
+    // A marker now directly precedes the entries below it: `a`, then `a/b`.
     let mut conflict = None;
     entries.dedup_by(|next, kept| {
         if !next.path.starts_with(&kept.path) {
@@ -119,6 +125,7 @@ fn drop_parent_markers(url: &ObjectUrl, entries: &mut Vec<Entry>) -> Result<(), 
         if !is_empty_file(kept) {
             conflict.get_or_insert_with(|| kept.path.clone());
         }
+        // `dedup_by` removes `next`, but it is the marker in `kept` that has to go.
         std::mem::swap(next, kept);
         true
     });
@@ -133,7 +140,8 @@ fn drop_parent_markers(url: &ObjectUrl, entries: &mut Vec<Entry>) -> Result<(), 
         .with_help("rename one of them, or pass a longer prefix"))
 }
 
-/// Only a request can distinguish the marker of an empty directory from an empty file.
+/// Turns the markers of empty directories into `EmptyDir` entries. The marker `DIR/` is listed like
+/// an empty file `DIR`, but a HEAD request for `DIR` finds only a real file.
 async fn find_empty_directories(
     store: &dyn ObjectStore,
     url: &ObjectUrl,

@@ -161,6 +161,7 @@ impl Bucket {
 }
 
 fn client_options(endpoint: Option<String>) -> ClientOptions {
+    // A large transfer may take any time, so only a stalled response times out.
     ClientOptions::new()
         .with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http:")))
         .with_timeout_disabled()

@@ -1,4 +1,7 @@
 //! The URLs of inputs, and which of them a process may read.
+//!
+//! A worker reads inputs with its own credentials, which may allow more than the submitter's.
+//! [`AllowedInputs`] limits it to the prefixes that the operator gave with `--allow-input`.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,8 @@
 //! Lists the prefixes that pipelines watch for new objects, in buckets and in directories.
+//!
+//! The coordinator lists with its own rights, but a submitter chooses the prefix. So the prefix
+//! must be below one that the operator allows, and symbolic links below that one are never
+//! followed.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -166,6 +170,7 @@ async fn list_bucket<T>(
             .map(AsRef::as_ref)
             .collect::<Vec<&str>>()
             .join("/");
+        // Skip directory markers: that of the prefix itself, and Hadoop's `DIR_$folder$`.
         if path.is_empty() || path.ends_with("_$folder$") {
             continue;
         }
@@ -224,6 +229,7 @@ fn walk(
         }
 
         let stat = match statat(directory, name, AtFlags::SYMLINK_NOFOLLOW) {
+            // The file was removed after the directory was read.
             Err(Errno::NOENT) => continue,
             stat => stat?,
         };

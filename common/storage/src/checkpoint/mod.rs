@@ -4,8 +4,9 @@
 //! [`CheckpointSlot::tag`], and each path starts with it. No artifact shares such a blob, so it can
 //! be deleted without a search for references.
 //!
-//! A marker commits a checkpoint. Markers are never overwritten, and the highest version counts, so
-//! coordinators need no lock and a late writer cannot undo anything.
+//! A *marker*, an empty file whose name has a version and the root of the tree, commits a
+//! checkpoint. Markers are never overwritten, and the highest version counts, so coordinators need
+//! no lock and a late writer cannot undo anything. A version starts with the lease's fencing token.
 
 #[cfg(test)]
 mod tests;
@@ -132,6 +133,8 @@ impl CheckpointSlot {
         }
 
         let mut superseded = self.markers(store)?;
+        // The newest marker stays, even if it is not ours. A discard removes it too, unless it has
+        // a higher version than the discard.
         let current = superseded.pop_if(|newest| root.is_some() || newest.version > version);
         // Oldest first, so that an interruption never makes an older checkpoint current.
         for marker in superseded {
@@ -177,6 +180,7 @@ impl CheckpointSlot {
         store.free_blobs(&unused)
     }
 
+    /// Whether a blob ends with this slot's tag, which shows that nothing else shares it.
     fn owns(&self, store: &dyn BlobSource, blob: Digest, size: u64) -> bool {
         let tag = self.tag().0;
         let start = size.saturating_sub(tag.len() as u64);

@@ -98,6 +98,7 @@ impl ChunkBuilder {
                 self.bytes.push(stream_number(stream));
                 self.bytes.extend(at.to_le_bytes());
                 self.bytes.extend(omitted_bytes.to_le_bytes());
+                // A placeholder for the length, which is filled in below.
                 self.bytes.extend([0; 4]);
                 self.last = Some(LastRecord {
                     header_offset: header,
@@ -119,6 +120,7 @@ impl ChunkBuilder {
     pub fn seal_into(&mut self, out: &mut Vec<u8>) -> u32 {
         let start = out.len();
         envelope::seal_into(EnvelopeKind::LogChunk, VERSION, &self.bytes, out);
+        // Keep the fence for the next chunk, but give back the memory of a burst of output.
         self.bytes.truncate(FENCE_BYTES);
         self.bytes.shrink_to(4 << 10);
         self.last = None;

@@ -1,4 +1,7 @@
 //! Log segments: the stored form of task output, which workers write and others read.
+//!
+//! A segment is a numbered file, such as `00000003.log`, in which the chunks of many attempts are
+//! interleaved. Each chunk names its attempt by the *fence*, the fencing token of its lease.
 
 pub mod chunk;
 mod read;

@@ -1,4 +1,9 @@
 //! Reads the output of an attempt from a directory of log segments.
+//!
+//! Attempts that run at the same time write to the same segment, so a reader keeps only the chunks
+//! with its attempt's fence (fencing token). The outcome of an attempt has the byte range to read.
+//! Without an outcome, all segments are searched. A *torn* chunk is one that was only partly
+//! written.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -180,7 +185,7 @@ pub fn redact(
             .map_err(LogSegmentError::Read)?;
     }
 
-    // The age of a segment decides when it is removed.
+    // Restore the modification time, or redaction would postpone the segment's removal.
     file.set_modified(written)
         .and_then(|()| file.sync_all())
         .map_err(LogSegmentError::Read)
@@ -248,9 +253,11 @@ fn walk(
         Err(error) => return Err(LogSegmentError::Read(error)),
     };
 
-    // Most attempts write little, and a reader may visit thousands of them.
+    // The buffer is no larger than the range, because a reader may visit thousands of attempts that
+    // each wrote little.
     let size = (range.end - range.start).min(READ_BYTES as u64) as usize;
     let mut buffer = vec![0; size];
+    // `buffer[..filled]` holds the unparsed bytes, which start at the file offset `next`.
     let mut filled = 0;
     let mut next = range.start;
     loop {
@@ -278,6 +285,7 @@ fn walk(
                 Err(EnvelopeError::Torn { expected_len, .. }) if expected_len > READ_BYTES => {
                     return Err(LogSegmentError::TooLong(number, expected_len));
                 }
+                // The buffer ends within a chunk. The next read may bring the rest.
                 Err(EnvelopeError::Torn { .. }) if read > 0 => break,
                 Err(error) => return Err(LogSegmentError::Damaged(number, error)),
             }
@@ -299,6 +307,7 @@ fn walk(
             };
         }
 
+        // Move the incomplete chunk to the front, to make room for its rest.
         buffer.copy_within(used..filled, 0);
         filled -= used;
         next += used as u64;

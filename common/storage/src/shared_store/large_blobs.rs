@@ -1,4 +1,7 @@
 //! Transfers of files that are too large for one request.
+//!
+//! A bucket gets multipart uploads and ranged downloads, with a few parts in flight. A store in a
+//! mounted directory gets a plain file copy.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -28,6 +31,7 @@ impl SharedStore {
         let read_error = |error| Error::storage("read", path, &error);
         let mut file = File::open(path).map_err(read_error)?;
         let size = file.metadata().map_err(read_error)?.len();
+        // A very large file needs larger parts to stay within the provider's number of parts.
         let part_bytes = PART_BYTES.max(size.div_ceil(PARTS_MAX));
         let upload = match self.store.put_multipart(key).await {
             Ok(upload) => upload,
@@ -124,6 +128,7 @@ impl SharedStore {
                 requests.push_back((length, request));
             }
 
+            // Parts download concurrently, but are awaited in order, because hashing is sequential.
             let Some((length, request)) = requests.pop_front() else {
                 return Ok(Some(Digest(hash.finalize().into())));
             };
@@ -132,6 +137,7 @@ impl SharedStore {
                 return Ok(None);
             }
 
+            // Hashing and writing block, so they run on another thread, which hands both back.
             let append = move || {
                 hash.update(&part);
                 file.write_all(&part)?;

@@ -1,4 +1,8 @@
 //! The Python modules in a trace, which count by their fingerprints (decision 0071).
+//!
+//! A fingerprint covers only the parts of a module that can affect one step. If `flow.py` defines
+//! the unrelated tasks `load` and `train`, an edit of `train` leaves the cached result of `load`
+//! valid. A module without a fingerprint *counts by its bytes*: any edit invalidates the result.
 
 use std::ffi::OsStr;
 
@@ -33,6 +37,7 @@ impl TracedCode {
     ) -> TracedCode {
         let mut modules = Vec::new();
         let mut are_only_imported = Vec::new();
+        // A path has several inputs if the step both imported it and read it as a file.
         for same in inputs.chunk_by(|a, b| a.path == b.path) {
             let Some(Input { path, observed }) = same.last() else {
                 continue;
@@ -107,6 +112,8 @@ impl TracedCode {
                 changes.push(Change::Redefined(path.clone(), old_name.clone()));
             }
         }
+        // The loop misses definitions that were added, removed or moved. An empty list would mean
+        // "unchanged", so report the whole module then.
         let has_unexplained_change = changes.is_empty() && old != new;
         if old.rest != new.rest || has_unexplained_change {
             changes.push(Change::Modified(path.clone()));

@@ -1,4 +1,8 @@
 //! Whether the observations of a trace still hold.
+//!
+//! A trace records the files that an attempt read, listed or failed to find. Before its result is
+//! reused, each observation is checked against a [`FileView`] of the current files. There are three
+//! answers: unchanged, changed, and unknown. Only the first allows reuse.
 
 use std::cell::OnceCell;
 use std::fmt;

@@ -1,4 +1,7 @@
 //! The key of a step: the hashes of everything that it is given, each under a name.
+//!
+//! The cache looks up results by the digest of the key. The parts are kept separately so that a
+//! miss can be explained, for example by a change of `parameter rate`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -46,6 +49,7 @@ impl StepKey {
         for (part, digest) in self.parts.iter().filter(|(part, _)| is_selected(part)) {
             let (kind, name) = part.kind_and_name();
             for field in [kind.as_bytes(), name.as_bytes(), &digest.0] {
+                // The length keeps the fields `ab`, `c` from hashing like `a`, `bc`.
                 hash.update((field.len() as u64).to_le_bytes());
                 hash.update(field);
             }

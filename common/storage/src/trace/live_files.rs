@@ -1,4 +1,7 @@
 //! The files on this machine, as a [`FileView`]. The paths come from traces, which are untrusted.
+//!
+//! Checking a trace needs the hash of every file that the step read, including its libraries.
+//! [`FileHashes`] caches the hashes by *stamp* (inode, size and times), in memory and on disk.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -59,6 +62,7 @@ impl FileHashes {
     /// [`save`](Self::save) touch the directory.
     pub fn loaded_from(directory: &Path) -> FileHashes {
         let hashes = FileHashes::persisted_in(directory);
+        // Load the memo now, while the caller still has the rights to read it.
         hashes.persisted();
         FileHashes {
             unsaved: Some(Mutex::default()),
@@ -124,6 +128,8 @@ impl FileHashes {
             return Err(io::Error::other("the file changed while it was read"));
         }
 
+        // File times are coarse, so a file that was just written can change again and keep its
+        // stamp. Its hash must not be cached.
         if stamp.if_settled(started_at) == stamp {
             self.remember(stamp, digest);
         }
@@ -198,6 +204,7 @@ pub fn list_directory(path: &Path) -> io::Result<Vec<EntryName>> {
     while let Some(entry) = directory.read().transpose()? {
         let name = OsStr::from_bytes(entry.file_name().to_bytes());
         let kind = match entry.file_type() {
+            // Some file systems do not report types in directory entries.
             FileType::Unknown => statat(directory.fd()?, name, AtFlags::SYMLINK_NOFOLLOW)
                 .map_or(FileType::Unknown, |found| {
                     FileType::from_raw_mode(found.st_mode)

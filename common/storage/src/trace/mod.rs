@@ -283,6 +283,7 @@ impl Listing {
 }
 
 fn is_package_metadata(name: &EntryName) -> bool {
+    // Both `*.dist-info` and `*.egg-info`.
     name.as_bytes().ends_with(b"-info")
 }
 

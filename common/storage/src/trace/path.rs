@@ -47,12 +47,14 @@ impl TracedPath {
 /// A directory sorts directly before its content, as in a tree.
 impl Ord for TracedPath {
     fn cmp(&self, other: &Self) -> Ordering {
-        // Each attempt sorts thousands of library files, whose paths share a long prefix.
+        // Skip the common prefix a word at a time: each attempt sorts thousands of library files,
+        // whose paths differ only near the end.
         const WORD_BYTES: usize = 8;
         let (our_words, _) = self.0.as_chunks::<WORD_BYTES>();
         let (their_words, _) = other.0.as_chunks::<WORD_BYTES>();
         let words = our_words.iter().zip(their_words);
         let skipped = words.take_while(|(ours, theirs)| ours == theirs).count() * WORD_BYTES;
+        // In plain byte order, `a.txt` would come between `a` and `a/b`.
         let rank = |byte: &u8| if *byte == b'/' { 0 } else { *byte };
         self.0[skipped..]
             .iter()

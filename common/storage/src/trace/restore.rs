@@ -1,4 +1,8 @@
 //! Repeats the writes of a traced step.
+//!
+//! On a cache hit the step does not run, but later steps expect its files. The directory may be the
+//! user's working tree, so [`Restoration::plan`] first checks, without changing anything, that
+//! every write can be repeated and that none destroys the only copy of a file.
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
@@ -45,7 +49,8 @@ impl Restoration {
     /// Plans the `writes` of a trace, whose stored contents are `stored`. `is_held` says whether
     /// the catalog has the content that is at a path now. `salt` is that of the trace, if known.
     pub fn plan(
-        (writes, stored): (&[Write], &Tree),
+        writes: &[Write],
+        stored: &Tree,
         view: &dyn FileView,
         salt: Option<&Salt>,
         is_held: &dyn Fn(&TracedPath, Digest) -> bool,
@@ -63,6 +68,7 @@ impl Restoration {
                 continue;
             }
 
+            // Can the write be repeated? It must be inside the project, and a file must be stored.
             let entry = stored.get(path.as_path()).filter(|entry| {
                 entry.content().is_some_and(|content| {
                     content.is_available() && write.state.hash() == Some(content.hash)
@@ -78,6 +84,8 @@ impl Restoration {
                 return Err(Conflict::NotStored(path.clone()));
             }
 
+            // Would it destroy anything? A file may go if the catalog has a copy, and a directory
+            // if the step deleted all its entries too.
             let lost = match &current {
                 FileState::Absent | FileState::Link(_) => None,
                 FileState::File { hash, .. } if is_held(path, *hash) => None,
@@ -95,6 +103,7 @@ impl Restoration {
             if let Some(lost) = lost {
                 return Err(Conflict::WouldLose(lost));
             }
+            // Unpacking replaces a file or a link atomically. Any other change needs a free path.
             let is_replaced = entry.is_some() && current != FileState::Directory;
             restoration.writes.push(PlannedWrite {
                 write: write.clone(),
@@ -139,12 +148,14 @@ impl Restoration {
             Unpacker::new(source, Existing::ReplaceFiles)
                 .unpack(&Tree::new(self.files)?, &project)?;
         }
+        // What unpacking leaves to do: directories, links and exact permissions.
         for PlannedWrite { write, .. } in &self.writes {
             let path = locate(&project, &write.path)?;
             let written = match &write.state {
                 FileState::Directory => fs::create_dir_all(&path),
                 FileState::Link(target) => fs::create_dir_all(path.parent().unwrap_or(&project))
                     .and_then(|()| symlink(OsStr::from_bytes(target), &path)),
+                // `set_permissions` would follow a link. The mask drops setuid and similar bits.
                 FileState::File { .. } if !path.is_symlink() => fs::set_permissions(
                     &path,
                     Permissions::from_mode(u32::from(write.mode) & 0o777),
@@ -160,6 +171,7 @@ impl Restoration {
 /// The place of a path in the canonical directory `project`. Fails if a link leads out of it.
 fn locate(project: &Path, path: &TracedPath) -> Result<PathBuf, Error> {
     let location = project.join(path.as_path());
+    // The parent may not exist yet, so check the nearest ancestor that does.
     let nearest = location
         .ancestors()
         .skip(1)

@@ -199,7 +199,7 @@ fn restore(files: &[(&str, &str)]) -> Result<TempDir, Conflict> {
         hashes: &hashes,
     };
     let is_held = |_: &TracedPath, hash| hash == Digest::of(b"held");
-    Restoration::plan((&writes, &stored), &view, None, &is_held)?
+    Restoration::plan(&writes, &stored, &view, None, &is_held)?
         .apply(&store, project.path())
         .unwrap();
     Ok(project)

@@ -1,4 +1,8 @@
 //! Reads the contents of files, whether they are packed or not.
+//!
+//! A large file is a blob of its own. A small one is a byte range in a *pack*, a blob of
+//! concatenated files. The store verifies only whole blobs, so a packed file is checked against its
+//! hash here.
 
 use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
@@ -189,6 +193,7 @@ impl<'a> StoredContents<'a> {
     }
 
     fn is_listing_node(&self, blob: Digest) -> bool {
+        // The magic number and the kind at the start of an envelope.
         let mut start = [0; 6];
         let read =
             File::open(self.store.path(blob)).and_then(|mut file| file.read_exact(&mut start));

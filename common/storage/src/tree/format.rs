@@ -1,7 +1,9 @@
 //! The stored listing of a tree: one leaf, or a branch over several.
 //!
-//! A leaf ends where the hash of a path says so. A change to one file therefore changes one leaf,
-//! and the others are neither stored nor transferred again.
+//! A leaf is a blob with consecutive entries, and a branch has the first path of each leaf. Leaves
+//! are split by content-defined chunking: the hash of a path, not its position, decides whether a
+//! leaf starts there. Adding or changing a file therefore usually changes one leaf, and the others
+//! are neither stored nor transferred again.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -166,6 +168,7 @@ impl EntryReader {
             if let Some(entry) = self.entries.next() {
                 return Ok(Some(entry));
             }
+            // The leaf is used up. Release its memory before reserving that of the next one.
             self.charge = Charge::default();
             if !std::mem::replace(&mut self.is_prefetched, true) && self.leaves.len() > 0 {
                 source.prefetch(self.leaves.as_slice())?;
@@ -205,6 +208,7 @@ fn related_leaves(leaves: &[(Vec<u8>, Digest)], path: &Path) -> Vec<Digest> {
     for (index, (first, blob)) in leaves.iter().enumerate() {
         let start = path_of(first);
         let end = leaves.get(index + 1).map(|(next, _)| path_of(next));
+        // Ancestors matter too: a file or a link at `a` decides what `a/b` means.
         let covers_ancestor = path
             .ancestors()
             .any(|ancestor| start <= ancestor && end.is_none_or(|end| ancestor < end));
@@ -257,6 +261,8 @@ fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<(Node, Charge), Er
 /// 40 times more memory than storage, and each leaf of a branch costs a request.
 fn has_valid_lengths(body: &[u8]) -> bool {
     const LEAF_VARIANT: u32 = 0;
+    // A node starts with its variant and the length of its first list. In a leaf that list has the
+    // packs, and the number of entries follows it.
     match encoding::decode_first::<(u32, usize)>(body) {
         Ok(((LEAF_VARIANT, packs), _)) => {
             packs <= LEAF_ENTRIES_MAX

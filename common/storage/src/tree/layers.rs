@@ -1,4 +1,8 @@
 //! Overlays files and trees by path, as a stream.
+//!
+//! The artifacts of earlier steps are stacked like the layers of a container image. If layer 0 has
+//! `out/a` and layer 1 has `out/b`, both are visible; a file `out` in layer 2 hides both. Each
+//! layer is sorted, so this is a k-way merge, and no listing has to be loaded as a whole.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -113,6 +117,7 @@ impl Overlay {
                 LayerContent::File(content) => (EntryKind::File(content), Rest::None),
                 LayerContent::Tree(tree) => {
                     roots.push(tree.root);
+                    // A placeholder for the tree's directory, which its first entry will hide.
                     (EntryKind::EmptyDir, Rest::Closed(tree))
                 }
             };
@@ -139,16 +144,19 @@ impl Overlay {
     pub fn next(&mut self, source: &dyn BlobSource) -> Result<Option<Entry>, Error> {
         while let Some(Head { entry, layer, rest }) = self.heads.pop() {
             self.advance(source, &entry.path, layer, rest)?;
+            // Forget the entries that are not ancestors of this one.
             while let Some((upper, _)) = self.above.last()
                 && !entry.path.starts_with(upper)
             {
                 self.above.pop();
             }
 
+            // Layers below `floor` are hidden here, because a file has replaced their directory.
             let floor = self.above.last().map_or(0, |(_, floor)| *floor);
             if layer < floor || entry.path.as_os_str().is_empty() {
                 continue;
             }
+            // Directories merge with lower layers, whereas files and links hide them.
             let floor = if entry.kind == EntryKind::EmptyDir {
                 floor
             } else {
@@ -156,6 +164,7 @@ impl Overlay {
             };
 
             self.above.push((entry.path.clone(), floor));
+            // Return entries one step late, since only the next entry shows whether one is hidden.
             let previous = self
                 .pending
                 .take()

@@ -1,4 +1,7 @@
 //! Lists the files of artifacts, for readers of run logs.
+//!
+//! A run log has only a reference for each directory artifact, and `common` cannot read blobs. This
+//! implementation of [`ArtifactLister`] expands the references into files.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -106,6 +109,7 @@ impl ArtifactLister for StoreLister<'_> {
         [left, right]: [&[Artifact]; 2],
         visit: &mut dyn FnMut(PathDifference<'_>),
     ) -> Result<(), Error> {
+        // Merge the two sorted listings. Only the left one is loaded; the right one is streamed.
         let left_tree = overlay(self.source, left, Path::new(""))?;
         let mut left = left_tree.entries().iter().peekable();
         let mut report = |path: &Path, kinds: [Option<&EntryKind>; 2]| {

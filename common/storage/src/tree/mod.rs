@@ -383,7 +383,8 @@ pub fn too_large() -> Error {
         .with_help("split it into several directories")
 }
 
-/// Each of the artifacts is valid, so a caller must not go on as if they were missing.
+/// The error for artifacts that are valid but do not fit into memory together. Its code is not
+/// `BadProject`, which callers treat like a missing tree.
 fn too_large_together() -> Error {
     let limit = TREE_MEMORY_BYTES_MAX >> 20;
     let message = format!("the list of files in these artifacts exceeds the limit of {limit} MiB");

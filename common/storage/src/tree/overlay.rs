@@ -1,4 +1,7 @@
 //! Combines artifacts into the one tree that a step sees.
+//!
+//! These functions collect the stream of an [`Overlay`] into a [`Tree`], for a path or for a
+//! pattern such as `models/*.pt`.
 
 use std::path::Path;
 
@@ -44,6 +47,8 @@ pub fn select(
     let dangling: Vec<usize> = (0..tree.entries.len())
         .filter(|index| is_dangling(&tree.entries[*index]))
         .collect();
+    // A pattern may select the link `latest.pt` but not its target `v3.pt`. Only then is the whole
+    // listing loaded, to find the target.
     if !dangling.is_empty() {
         let all = overlay(source, artifacts, Path::new(""))?;
         for index in dangling {

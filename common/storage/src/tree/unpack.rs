@@ -1,4 +1,8 @@
 //! Writes the entries of a tree into a directory.
+//!
+//! The directory may be a step's private workspace, where files are written directly, or one that
+//! others use, where files are replaced atomically; see [`Existing`]. A valid tree has no path that
+//! leaves it, but the directory may already contain links that do, so each parent is checked.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -73,6 +77,7 @@ impl<'a> Unpacker<'a> {
 
     /// The space that the tree adds to the directory.
     fn footprint(&self, tree: &Tree, root: &Path) -> Footprint {
+        // In an empty directory there is no need for a `stat` of each entry.
         let is_empty = fs::read_dir(root).is_ok_and(|mut entries| entries.next().is_none());
         let size_in_place = |path: &Path| {
             if is_empty {
@@ -87,6 +92,7 @@ impl<'a> Unpacker<'a> {
         let mut footprint = Footprint::default();
         let mut previous = Path::new("");
         for entry in tree.entries() {
+            // Entries are sorted, so the directories of the previous entry are already counted.
             let new_dirs = entry
                 .path
                 .ancestors()
@@ -167,6 +173,7 @@ impl Job<'_> {
 
     /// Creates a directory, and returns its path without links. `entry` is named in errors.
     fn make_dir(&mut self, dir: &Path, entry: &Path) -> Result<PathBuf, Error> {
+        // Consecutive entries mostly share their directory, so continue from the last one.
         let (mut real, rest) = match &self.dir {
             Some((last, real)) if last == dir => return Ok(real.clone()),
             Some((last, real)) if dir.starts_with(last) => (real.clone(), last.iter().count()),
@@ -185,6 +192,7 @@ impl Job<'_> {
                 }
             }
 
+            // The name exists. Replace a file, and follow a link only if it stays inside the root.
             if !path.is_dir() {
                 self.remove_obstacle(entry, &path, Existing::ReplaceAll)?;
                 fs::create_dir(&path).map_err(to_error)?;
@@ -203,6 +211,8 @@ impl Job<'_> {
     fn write_file(&mut self, name: &Path, path: &Path, content: &FileContent) -> Result<(), Error> {
         let to_error = |error| Error::storage("write", path, &error);
         let is_private = self.options.existing == Existing::ReplaceAll;
+        // A private directory is overwritten without looking. But a file of which only the hash was
+        // recorded cannot be written, so it has to be there already.
         let found = if is_private && content.is_available() {
             None
         } else {
@@ -255,6 +265,8 @@ impl Job<'_> {
         file.commit(Durability::None).map(drop).map_err(to_error)
     }
 
+    /// Writes the content. With `may_defer`, a download may wait for a batch, so the file must stay
+    /// at `path`; a temporary file that is about to be renamed does not.
     fn fill(
         &mut self,
         file: &File,

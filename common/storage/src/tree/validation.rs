@@ -1,4 +1,7 @@
 //! What makes a tree valid: sorted, plain paths, links that stay inside it, and limits on its size.
+//!
+//! Listings are untrusted, so they are checked both when a tree is built and when it is read. This
+//! rules out the usual attacks on archives, such as `../x`, or a link `a` followed by a file `a/x`.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};

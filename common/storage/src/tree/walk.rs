@@ -1,4 +1,8 @@
 //! Lists a directory on disk in the order of a tree.
+//!
+//! The walk is depth-first, with the names of each directory sorted. What a tree cannot hold, such
+//! as a socket, is yielded as [`Found::Unsupported`], and the caller decides whether that is an
+//! error.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, FileType};
@@ -130,6 +134,7 @@ impl Walk {
             return Ok(Some(Found::Link(target)));
         }
 
+        // The link leaves the directory, so the tree needs a copy of its target instead.
         let unsupported = |reason| Ok(Some(Found::Unsupported(reason)));
         let target = match location.canonicalize() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -150,6 +155,8 @@ impl Walk {
         }
 
         let parent = location.parent().unwrap_or(&self.root).canonicalize()?;
+        // The walk would never end if the link leads to one of its own ancestors, or to a directory
+        // that we have already entered through another link on this path.
         if parent.starts_with(&target)
             || open.iter().any(|dir| dir.target.as_ref() == Some(&target))
         {
@@ -158,6 +165,7 @@ impl Walk {
         self.enter(open, path, path.to_owned(), Some(target))
     }
 
+    /// Pushes a directory onto `open`. Only an empty one is reported, since entries imply the rest.
     fn enter(
         &self,
         open: &mut Vec<OpenDir>,

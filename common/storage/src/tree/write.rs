@@ -1,4 +1,8 @@
 //! Stores files as a tree: packs the small ones, and reuses what an earlier tree has stored.
+//!
+//! A *pack* is a blob of concatenated small files, which saves a request for each of them. A caller
+//! offers the files of an earlier tree with `reuse`, adds the new tree's files, and calls `finish`.
+//! Only then is it known which earlier packs are worth keeping, so `finish` may reopen files.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -59,6 +63,8 @@ impl PackSize {
 
     fn ends_after(self, length: u64, hash: Digest, size: u64) -> bool {
         let [a, b, c, d, ..] = hash.0;
+        // A file ends the pack with a probability of `size / self.0`. That gives one boundary for
+        // each `self.0` bytes on average, whatever the sizes of the files.
         let is_boundary = u64::from(u32::from_le_bytes([a, b, c, d])) % self.0 < size;
         let length_min = self.0 / 4;
         let length_max = self.0 * 7 / 4;
@@ -201,6 +207,7 @@ impl<'a> TreeWriter<'a> {
         size: u64,
         is_executable: bool,
     ) -> Result<(), Error> {
+        // For a small file `Blob` is provisional: the hash of its pack may not be known yet.
         let location = if size == 0 {
             FileLocation::Unstored
         } else {
@@ -221,6 +228,7 @@ impl<'a> TreeWriter<'a> {
     fn store(&mut self, path: &Path, file: File, size: u64) -> Result<(Digest, u64), Error> {
         if size > PACKED_FILE_BYTES_MAX {
             let (hash, size) = self.sink.put_file(file, path)?;
+            // If the file has shrunk below the limit, `finish` would look for it in a pack.
             return if size > PACKED_FILE_BYTES_MAX {
                 Ok((hash, size))
             } else {
@@ -236,6 +244,7 @@ impl<'a> TreeWriter<'a> {
         let read = file.take(size).read_to_end(&mut self.open_pack);
         let size = read.map_err(|error| Error::storage("read", path, &error))? as u64;
         let hash = Digest::of(&self.open_pack[start..]);
+        // The hash is known only after reading, so a duplicate is taken out of the pack again.
         if size == 0 || self.slots.contains_key(&hash) {
             self.open_pack.truncate(start);
         } else {
@@ -281,6 +290,7 @@ impl<'a> TreeWriter<'a> {
         if self.reuses_only_whole_packs {
             self.close_pack()?;
         }
+        // Store the files that were added by hash, or whose earlier pack was just given up.
         let mut entries = std::mem::take(&mut self.entries);
         for Entry { path, kind } in &entries {
             let EntryKind::File(FileContent {
@@ -311,6 +321,7 @@ impl<'a> TreeWriter<'a> {
         }
 
         self.close_pack()?;
+        // All packs have their hashes now, so the small files get their final locations.
         for entry in &mut entries {
             if let EntryKind::File(content) = &mut entry.kind
                 && content.location == FileLocation::Blob
@@ -342,6 +353,7 @@ impl<'a> TreeWriter<'a> {
 
         let mut needed = HashSet::new();
         for (PackState { pack, .. }, mut members) in self.packs.iter().zip(used) {
+            // Identical files share their bytes in the pack, and must count once.
             members.sort_unstable();
             members.dedup();
             let share = if self.reuses_only_whole_packs { 1 } else { 2 };
@@ -350,6 +362,7 @@ impl<'a> TreeWriter<'a> {
             }
         }
 
+        // Ask the destination, in one call, about every blob that we hope not to store.
         let assumed: Vec<Digest> = needed.iter().chain(&self.assumed).copied().collect();
         let missing = if assumed.is_empty() {
             Vec::new()
@@ -358,6 +371,7 @@ impl<'a> TreeWriter<'a> {
         };
 
         let missing = HashSet::from_iter(missing);
+        // A file that loses its slot here is packed again by `finish`.
         let is_lost = |PackState { pack, is_earlier }: &PackState| {
             *is_earlier && (!needed.contains(&pack.blob) || missing.contains(&pack.blob))
         };

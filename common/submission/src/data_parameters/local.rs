@@ -1,4 +1,8 @@
 //! Files and directories on the submitter's machine.
+//!
+//! This stores the input of `-p data=./images`. To avoid reading a large data set for every run, a
+//! *memo* in the user's cache maps the *stamp* of each file (its metadata) to its hash. Small files
+//! are stored together in *packs*, which the memo remembers too.
 
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata};
@@ -182,7 +186,8 @@ impl LocalInput {
             let (file, _, stamp) = open(&location).map_err(read_error(&location))?;
             let hash = writer.add_file(path.into(), file)?;
 
-            // After an interruption, small files are read again, and so form the same packs.
+            // Remember a large file at once, so that an interrupted upload need not hash it again.
+            // Small files are left out: reading them again makes them form the same packs.
             if stamp.size > PACKED_FILE_BYTES_MAX {
                 self.memo.append(stamp, hash);
             }

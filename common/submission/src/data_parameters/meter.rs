@@ -1,4 +1,6 @@
-//! Reports the progress of one input.
+//! Reports the progress of hashing and uploading the data of one parameter. The total can grow
+//! along the way, as blobs turn out to be missing at the destination. Dropping the meter sends the
+//! last report.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

@@ -1,5 +1,9 @@
 //! Turns the paths and URLs given for `file` and `dir` parameters into references (decision 0056),
 //! and likewise the markers in any parameter.
+//!
+//! A local path is uploaded, and a bucket URL is pinned to its current contents. The run gets a
+//! `DataRef`, so the coordinator never opens a path for a user. A *marker* is a placeholder inside
+//! a value for a path or a pickled Python object that has yet to be stored.
 
 mod local;
 mod meter;
@@ -243,6 +247,7 @@ pub(crate) fn data_path(project: &ProjectDir, location: &str) -> Option<String> 
         .strip_prefix(project.root().canonicalize().ok()?)
         .ok()?;
     let is_data = metadata.is_dir() || metadata.len() > PROJECT_FILE_BYTES_MAX;
+    // With `-p data=.`, the input contains the user's own directory, whose code the snapshot needs.
     let has_code = Path::new(project.subdirectory()).starts_with(inside);
     (is_data && !has_code && is_plain_path(inside)).then(|| display_path(inside))
 }

@@ -1,4 +1,7 @@
 //! How much of a project a run in place records.
+//!
+//! A run in the working tree takes a snapshot before it starts, and these limits bound the time and
+//! space for that. Exceeding one leaves files out of the record, but does not fail the run.
 
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::limits::{

@@ -1,6 +1,10 @@
 //! The snapshot of a project whose steps run in place (decision 0061).
 //!
 //! Steps do not need it in order to run, so it never fails a run. The context says what it lacks.
+//!
+//! It is the record from which `diff`, `retry` and `reproduce` know the code. Every local run takes
+//! one, so it must be cheap: a *memo* remembers the hashes of unchanged files, and large files are
+//! recorded only by hash. What is left out is a *gap*.
 
 mod limits;
 mod secret_values;
@@ -299,6 +303,7 @@ impl SnapshotWriter<'_> {
             })
         };
 
+        // Rewrite the memo only if it has something to learn.
         if sink.has_written || remembered().any(|(stamp, _)| known.hash(stamp).is_none()) {
             self.memo.replace(remembered());
         }

@@ -1,4 +1,8 @@
 //! Finds the files into which an earlier run has written a secret.
+//!
+//! A step may leave a token in a file such as `debug.log`, which the next run's snapshot would
+//! store. So the snapshot searches untracked files for the values of the pipeline's secrets, and
+//! leaves out those that have one.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;

@@ -29,7 +29,8 @@ pub(super) fn remove(root: &Path, files: &[(PathBuf, Metadata)]) {
             if let Ok(index) = files.binary_search_by(|(path, _)| path.cmp(&source))
                 && hides_edit(&bytecode, &files[index].1).unwrap_or(false)
             {
-                // In a read-only project, a step behaves as it does by hand.
+                // This fails in a read-only project. The step then behaves as it would without
+                // Dagmar.
                 let _ = fs::remove_file(bytecode);
             }
         }

@@ -156,6 +156,7 @@ impl<'a> Lister<'a> {
                 .inspect_err(|_| self.found.files.clear())?;
         }
 
+        // Over a limit, drop all untracked files rather than keep whichever the walk found first.
         let tracked = self.found.files.len();
         self.add_untracked(base, checkout)
             .inspect_err(|_| self.found.files.truncate(tracked))?;
@@ -307,6 +308,7 @@ impl<'a> Lister<'a> {
         let is_dir = kind.is_dir();
 
         let is_other_state = is_dir && name.as_bytes().starts_with(STATE_DIR.as_bytes());
+        // Tracked files are added from the index, and data is stored with its parameter.
         if scope.is_in_index(path, kind)
             || is_state(name)
             || is_other_state
@@ -315,6 +317,7 @@ impl<'a> Lister<'a> {
             return Verdict::Skip;
         }
 
+        // This precedes the ignore rules: workers need `uv.lock` even if git ignores it.
         if kind.is_file() && self.exclusions.uv_files.contains(path) {
             return Verdict::Include;
         }
@@ -466,6 +469,7 @@ impl<'a> Scope<'a> {
     }
 
     fn ignores(&mut self, location: &Path, kind: FileType) -> bool {
+        // As in git, the innermost file with a matching rule decides.
         let mut verdicts = self.rules.iter_mut().rev();
         verdicts
             .find_map(|file| file.verdict(location, kind))

@@ -1,4 +1,7 @@
 //! The files of a project that a pipeline uses as secrets or as data.
+//!
+//! Snapshots use this to leave out sources of secrets, such as a `.env` file, and the inputs of
+//! `file` and `dir` parameters, which are stored separately.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -68,6 +71,7 @@ fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
         SecretSource::Dotenv { file } => Some(project.root().join(file)),
         SecretSource::Files { folder } if !folder.is_empty() => {
             let dir = project.root().join(folder);
+            // A folder such as `.` also holds the code, so exclude only the secret's own file.
             Some(if project.working_dir().starts_with(&dir) {
                 dir.join(name)
             } else {

@@ -1,4 +1,7 @@
 //! The item of a map, computed on the client for a step that runs on its own.
+//!
+//! The graph for `run --step 'each[3].fit'` has no map, so the coordinator cannot provide item 3.
+//! It is computed here, and passed as a parameter.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -62,6 +65,7 @@ impl BlobSource for ServiceBlobs<'_> {
             .map_err(|error| Error::storage("write to", &std::env::temp_dir(), &error))?;
         let store = BlobStore::open(dir.path())?;
         self.0.download_blobs(&[blob], &store)?;
+        // The open file stays readable after its directory is deleted.
         store.read(blob)
     }
 }

@@ -1,4 +1,8 @@
 //! One step of a pipeline as a run of its own, for `run --step` and `shell`.
+//!
+//! The task is copied into a graph with one node. What it would have got from the rest of the
+//! pipeline becomes the parameters of that run: the items of enclosing maps, and with `--from RUN`,
+//! the values and artifacts that it had in that run.
 
 mod failures;
 mod items;
@@ -71,6 +75,8 @@ impl SubmissionBuilder<'_> {
                 .any(|(name, _)| parameter::variable(name) == variable)
         };
 
+        // The environment would override inherited values, but only `-p` may replace a recorded
+        // input.
         source
             .environment
             .retain(|(variable, _)| !is_recorded(variable));
@@ -94,6 +100,7 @@ impl SubmissionBuilder<'_> {
             });
         }
 
+        // Each of the two filters applies only if it leaves a run.
         if is_of_file.values().any(|is_match| *is_match) {
             runs.retain(|run| is_of_file[&run.pipeline]);
         }

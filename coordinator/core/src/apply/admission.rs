@@ -1,4 +1,8 @@
 //! The runs of deployed pipelines: their tickets, their admission, and what their end triggers.
+//!
+//! A trigger creates a *due run*, numbered by a *ticket*. The leader submits a run that quotes the
+//! ticket, and creating the run consumes it, so a repeated submission cannot start a second run. A
+//! run is *admitted*, and starts to work, once its pipeline and its namespace's quota have room.
 
 use std::sync::Arc;
 
@@ -156,6 +160,8 @@ impl State {
                         .is_some_and(|partition| partition.end_time <= Some(entry.wall)),
                 };
                 pipeline.record(&admitted, pipeline_run(run));
+                // `check_ticket` has made sure that a due run may start. Any other run queues, and
+                // `settle_pipelines` admits it when there is a slot.
                 let runs = if due.is_some() {
                     &mut pipeline.active
                 } else {
@@ -282,6 +288,8 @@ impl State {
             self.deployments[&run.namespace].change(&downstream, |pipeline, last_ticket| {
                 let upstream = name.clone();
                 let run = run.id.clone();
+                // The upstream run has no partition, so the leader must first work out which
+                // downstream partition `time` belongs to.
                 if pipeline.settings.partition.is_some() && context.partition.is_none() {
                     *last_ticket += 1;
                     let id = *last_ticket;

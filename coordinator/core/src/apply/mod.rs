@@ -1,4 +1,8 @@
 //! Applies one log entry to the state: its commands, due timers, the agenda, and scheduling.
+//!
+//! Every replica runs this for every committed entry, so it must be deterministic. Work is
+//! therefore limited in *units* rather than in time. What does not fit stays on the *agenda* of its
+//! run, and the leader proposes `Continue` entries until that is done.
 
 mod admission;
 mod alerts;
@@ -88,6 +92,7 @@ impl State {
         self.after_runs_ended(entry, out);
         self.stop_oversized_runs(entry, out);
         self.raise_alerts(entry, out);
+        // Again, because the runs that have just ended make room for queued ones.
         self.settle_pipelines(entry);
         self.admit_up_to_quotas(entry);
 
@@ -218,6 +223,7 @@ impl State {
                 change,
             } => self.on_pipeline_change(entry, &namespace, &name, *change),
             Command::Member(change) => self.on_member_change(entry, *change, units, out),
+            // The caller may have lost a role between the proposal and this entry.
             Command::Authorized { by, command } => match self.members.confirm(&by) {
                 Ok(()) => self.apply_command(entry, *command, units, out),
                 Err(refusal) => Reply::Refused(Refusal::Member(refusal)),
@@ -226,6 +232,8 @@ impl State {
                 self.alerts.remove(number);
                 Reply::Done
             }
+            // The audited command comes directly before its record, so the last reply is its
+            // result.
             Command::AuditChange(record) => self.audit.push_change(*record, out.replies.last()),
             Command::Audit(records) => {
                 for record in records {
@@ -366,6 +374,7 @@ impl State {
 
             let mut turn = self.turn(slot, entry, out);
             turn.run_agenda(share);
+            // Even a turn that did nothing costs a unit, so that this loop ends.
             remaining = remaining.saturating_sub(turn.units.max(1));
             let is_done = turn.run.agenda.is_empty();
             turn.run.is_queued = !is_done;

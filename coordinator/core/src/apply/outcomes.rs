@@ -1,4 +1,7 @@
 //! The outcomes of trials; each fence is acknowledged separately.
+//!
+//! A fence is the number of a lease. A worker keeps each outcome and sends it again after every
+//! reconnect until it is answered, so duplicates and outcomes of superseded leases are normal.
 
 use dagmar_common::graph::{MEMORY, amount_of};
 use dagmar_common::ids::{Fence, WorkerId, WorkerNo};
@@ -63,11 +66,13 @@ impl State {
         // Drop a log range with a foreign fence. Otherwise this run would show the output of
         // another trial, and delete it along with its own.
         outcome.log.take_if(|log| log.fence != fence);
+        // An expired lease has given up its CPUs already, but its outcome still counts.
         if lease.is_live {
             self.release_lease(fence, &lease);
         }
         self.leases.remove(fence);
         self.leases.record(fence, digest);
+        // A cancelled trial says nothing about how long trials of its class take.
         if outcome.status != TrialStatus::Cancelled {
             self.scheduler.classes[lease.class].add_sample(outcome.duration, &self.ruleset);
         }

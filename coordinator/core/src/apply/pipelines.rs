@@ -1,4 +1,8 @@
 //! Commands for deployed pipelines: versions, pauses, scheduled times and backfills.
+//!
+//! The leader evaluates cron expressions outside `apply`, and proposes the times that have passed
+//! as a *tick*. Each command says which state it was computed from where that matters, so that an
+//! outdated one can be recognised.
 
 use std::sync::Arc;
 
@@ -178,6 +182,7 @@ impl State {
         name: &str,
         mut tick: ScheduleTick,
     ) -> Reply {
+        // Compare-and-swap: a repeated tick, or one from before a deploy, must not start runs.
         let seen = Some((tick.version, tick.previous_next_time));
         if self.deployments[namespace]
             .get(name)
@@ -219,6 +224,7 @@ impl State {
             .versions
             .get(&plan.version)
             .and_then(|version| version.period);
+        // The plan holds partition numbers, which mean other times under another period.
         if period.is_none() || period != pipeline.settings.period() {
             return Err(PipelineRefusal::ConcurrentChange);
         }
@@ -361,10 +367,12 @@ fn apply_activation(
         }
     };
 
+    // With an unchanged schedule, keep the position, so that a deploy skips no time that is due.
     if !has_same_times(&pipeline.settings, &settings) {
         pipeline.next_time = activation.next_time;
         pipeline.handled_until = now;
     }
+    // Partitions are numbered by their period: day 100 is not hour 100.
     if settings
         .period()
         .is_some_and(|period| Some(period) != pipeline.period)

@@ -127,6 +127,7 @@ impl State {
             };
             let run = self.runs.get(slot);
             if !run.is_live() && run.namespace == *namespace {
+                // The slot is about to be freed, so the scheduler must not visit it in this entry.
                 self.touched.retain(|touched| *touched != slot);
                 self.remove_from_classes(slot);
                 self.runs.archive(slot);

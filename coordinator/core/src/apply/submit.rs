@@ -1,4 +1,7 @@
 //! Submitting and importing runs, deduplicated by request id, and staging their large payloads.
+//!
+//! An *import* is a submission that brings the results of earlier steps, as a retry does. A payload
+//! too large for one log entry is *staged*: sent ahead in chunks, and then named by its digest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -128,9 +131,12 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Result<(RunId, RunNo), Refusal> {
         let generation = imported.as_ref().map_or(0, |imported| imported.generation);
+        // A retry continues the run that holds the key, so it is no duplicate.
         if generation == 0 {
             self.check_idempotency_key(namespace, &context.fields)?;
         }
+        // The proposer looked the id up in the history. Runs archived since then are covered by the
+        // state's summaries, unless some of those have been dropped too.
         if submit.history.position < self.runs.archived[namespace].forgotten {
             return Err(Refusal::StaleHistory);
         }
@@ -147,6 +153,7 @@ impl State {
             self.require_staged(namespace, steps, StagedPart::Steps)?;
         }
 
+        // A run in progress needs its child in order to end, so children are refused later.
         let threshold = if parent.is_some() {
             Threshold::RefuseAll
         } else {
@@ -166,6 +173,7 @@ impl State {
         self.check_room(namespace, run_bytes + root_bytes, threshold)?;
         let classes = self.intern_classes(namespace, &graph.graph.tasks, entry.now)?;
 
+        // Nothing can refuse the run from here on.
         self.last_run = RunNo(self.last_run.0 + 1);
         let number = self.last_run;
         let mut run = new_run(number, id.clone(), graph, &parameters);
@@ -239,6 +247,7 @@ impl State {
             return Err(Refusal::InvalidParameters { reason });
         }
 
+        // Only a retry may take over the id of an archived run.
         let is_free = match self.runs.by_id[namespace].get(requested) {
             None => generation > 0 || submit.history.run.is_none(),
             Some(RunLocation::Archived(_)) => generation > 0,
@@ -494,6 +503,7 @@ impl State {
                 .filter(|staged| staged.has_pending_validation()),
         );
         while let Some(staging) = pending.pop() {
+            // What one namespace leaves unused goes to the following ones.
             let share = remaining / (pending.len() as u64 + 1);
             remaining -= share - staging.validate(share);
         }

@@ -1,5 +1,9 @@
 //! Leases that end without an outcome, because their worker is lost or returns them, and leases
 //! that a worker reacquires.
+//!
+//! For each lease, this file decides whether the process may have *started*, which matters for
+//! steps that must not run twice, and whether the loss counts as a *crash* that the trial may have
+//! caused. `rules::lease_expiry` then decides what becomes of the trial.
 
 use std::collections::BTreeSet;
 
@@ -41,6 +45,7 @@ impl State {
         expired.retain(|(fence, _)| has_elapsed(self.lost_after(worker, *fence)));
         let count = expired.len() as u32;
         let loses_all = expired.len() as u32 == row.leases;
+        // The first command of an entry always fits, or a large worker could never be lost.
         let has_capacity = *units <= 1 || *units + count <= self.ruleset.entry_units;
         let is_early = expired.is_empty() && !has_elapsed(row.lost_after);
         if is_early || !has_capacity {
@@ -161,6 +166,8 @@ impl State {
             row.is_live = false;
         }
 
+        // An exclusive step must never run twice at once, so the step and its pool slot stay
+        // blocked until the old process has certainly stopped.
         if let LeaseExpiry::Lost(LeaseLoss {
             may_run_for: Some(wait),
             ..
@@ -213,6 +220,7 @@ impl State {
         fence: Fence,
         out: &mut ApplyOutput,
     ) -> bool {
+        // Already reacquired. Returning false would have the running trial killed.
         if self
             .leases
             .live(fence)

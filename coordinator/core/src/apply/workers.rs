@@ -1,4 +1,8 @@
 //! The lifecycle of a worker: hello, ready, suspended, drained, removed.
+//!
+//! A worker keeps its id across restarts, and each start is a new *incarnation*. Each connection
+//! begins with a *hello*, and becomes a *session*. Only a ready worker is granted leases; a
+//! suspended one keeps those that it has until it reconnects or is declared lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -119,6 +123,7 @@ impl State {
         let previous = std::mem::replace(&mut row.cpu_millis, hello.cpu_millis);
         self.workers.capacity += u64::from(hello.cpu_millis);
         self.workers.capacity -= u64::from(previous);
+        // No grants until the leader has reconciled the worker's trials and proposes `WorkerReady`.
         self.suspend(worker, entry);
 
         if is_newer {
@@ -162,6 +167,7 @@ impl State {
                     is_crash: false,
                     may_run_for: None,
                 },
+                // The worker has lost its records, so assume the worst: the process may still run.
                 None => {
                     let lost_after = self.lost_after(worker, fence);
                     LeaseLoss {
@@ -256,6 +262,7 @@ impl State {
             return Reply::Dropped;
         };
         let row = self.workers.get(worker);
+        // The worker may have reconnected since this was proposed.
         if row.session != session || !row.is_ready(self.leader_epoch) {
             return Reply::Dropped;
         }
@@ -267,6 +274,7 @@ impl State {
     pub(super) fn suspend(&mut self, worker: WorkerNo, entry: EntryContext) {
         let leader_epoch = self.leader_epoch;
         let row = self.workers.get_mut(worker);
+        // Keep the original time, so that suspending again does not postpone the loss of leases.
         let since = row.suspended_since(leader_epoch).unwrap_or(entry.now);
         row.readiness = Readiness::Suspended { since };
         for class in std::mem::take(&mut row.reserved_for).into_values() {

@@ -1,4 +1,7 @@
 //! Backfills: ranges of partitions that become due a few at a time.
+//!
+//! A backfill is a cursor over its range. One for a year of daily partitions with `max_runs` 4 has
+//! at most four partitions due or running, and opens the next whenever one of them ends.
 
 use bincode::{Decode, Encode};
 use dagmar_common::partition::PartitionNo;

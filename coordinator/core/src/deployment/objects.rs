@@ -96,6 +96,7 @@ impl ObjectWatch {
     /// Adds the objects that exist at a deploy.
     pub fn with_existing(mut self, objects: impl IntoIterator<Item = ObjectId>) -> Self {
         self.seen.extend(objects);
+        // Too many for one command: move `since` past the oldest, which then need no ids.
         if let Some(excess) = self.seen.iter().nth_back(BASELINE_MAX) {
             self.forget_before(excess.modified().plus(Span::from_secs(1)));
         }
@@ -189,7 +190,8 @@ impl<'a> ObjectPattern<'a> {
     }
 
     fn batch(&self, objects: &[NewObject], now: WallTime) -> PipelineChange {
-        // Both clocks must agree, or one that is ahead would hide all later objects.
+        // Use the earlier of the bucket's time and the leader's. A clock that is ahead would
+        // otherwise move `since` past objects that have yet to arrive.
         let newest = objects.last().map_or(now, |object| object.id.modified());
         PipelineChange::Objects(ObjectBatch {
             url: self.url.to_owned(),
@@ -205,6 +207,7 @@ impl<'a> ObjectPattern<'a> {
 
 /// The partition whose key starts `text` and is followed by `after`.
 fn leading_partition(calendar: &Calendar<'_>, text: &str, after: &str) -> Option<PartitionNo> {
+    // Only the lengths of these examples matter. The longest is tried first.
     let spellings: &[&str] = match calendar.partitioning().period {
         Period::Hour => &[
             "2026-12-01T14:00:00+01:00",
@@ -280,6 +283,7 @@ impl DeployedPipeline {
             self.on_event(TriggerEvent::Object(url), partition, last_ticket);
         }
 
+        // Otherwise the objects that found no room could become too old to count as new.
         if is_complete {
             watch.forget_before(batch.since);
         }

@@ -1,4 +1,9 @@
 //! One deployed pipeline: which events make a run due, and which run may start.
+//!
+//! A *due* run is one that the leader has yet to submit, identified by a *ticket*. A *queued* run
+//! exists and waits for a slot, and an *active* one holds a slot. With partitions, all conditions
+//! under `on` must hold for the same partition, which then triggers once. Without them, each
+//! scheduled time and each object triggers a run, as does each full set of upstream successes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -361,6 +366,7 @@ impl DeployedPipeline {
             .due
             .iter()
             .filter(move |due| due.backfill.is_some_and(is_running));
+        // `insert` fails for an active partition, and for one that an earlier due run has taken.
         let mut busy = self.active_partitions();
         triggered
             .chain(backfilled)
@@ -520,6 +526,8 @@ impl DeployedPipeline {
     /// Records a run as the latest of the pipeline and of its partition, and drops the due runs
     /// that it makes unnecessary.
     pub(crate) fn record(&mut self, admitted: &AdmittedRun, run: PipelineRun) {
+        // This is called at the start and at the end of a run. An older run that ends late must not
+        // displace a newer one.
         let is_new = run.status == RunStatus::Running;
         let replaces =
             |old: &Option<PipelineRun>| is_new || old.as_ref().is_none_or(|old| old.id == run.id);
@@ -535,6 +543,7 @@ impl DeployedPipeline {
 
         let is_complete = run.status == RunStatus::Succeeded && admitted.sees_whole_partition;
         let row = self.partitions.entry(number).or_default();
+        // The partition is done, even if by a manual run, so its triggers need not fire.
         if is_complete {
             row.is_triggered = true;
             row.met = MetConditions::default();

@@ -215,6 +215,7 @@ impl TriggerWork {
             .schedule
             .as_ref()
             .and_then(|schedule| schedule.catch_up);
+        // `times_after` excludes its argument, so step back a microsecond to include it.
         let just_before = |time: WallTime| time.minus(Span(1));
         let oldest = first.max(now.minus(catch_up.unwrap_or(DEFAULT_WINDOW).max(ON_TIME)));
         let mut upcoming = schedule
@@ -225,6 +226,7 @@ impl TriggerWork {
             Some(_) => due.take(TIMES_MAX).collect(),
             None => due.last().into_iter().collect(),
         };
+        // The earlier times get no run. Report them as missed, unless a pause has skipped them.
         let started = times.first().copied().unwrap_or(now);
         let missed: Vec<WallTime> = if first < started {
             let since = schedule.times_after(just_before(first).max(self.resumed_at));

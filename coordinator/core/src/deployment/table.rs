@@ -1,4 +1,7 @@
 //! All deployed pipelines, with the indexes that keep idle ones from costing anything.
+//!
+//! The table also enforces the namespace's limit on *due runs*, which have been triggered but not
+//! yet submitted. `Deployments::change` keeps the indexes in step with each modification.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -236,6 +239,7 @@ impl Deployments {
         let mut started_by: BTreeMap<&str, &str> = BTreeMap::new();
         let mut open = vec![name];
         while let Some(from) = open.pop() {
+            // For `name` itself, use the edges of the new version instead of the stored ones.
             let stored = self
                 .get(from)
                 .map_or(&[][..], |pipeline| &pipeline.children);

@@ -1,4 +1,7 @@
 //! Effects about workers, turned into messages on live streams.
+//!
+//! Sending is best effort. If a worker has no stream, the message is dropped, and the handshake
+//! after its next hello brings it up to date.
 
 use dagmar_common::ids::{Fence, StreamNo, WorkerId, WorkerNo};
 use dagmar_common::lease::ToWorker;
@@ -84,6 +87,7 @@ impl Leader {
         state: &impl StateView,
     ) {
         let Some(stream) = self.current_stream(worker) else {
+            // Remember that this trial cannot have started, in case the worker is lost.
             self.workers.entry(worker).or_default().unsent.insert(fence);
             return;
         };

@@ -1,4 +1,8 @@
 //! The hello handshake: reconciles a worker's trials with its leases, then makes it ready.
+//!
+//! A worker starts every stream with a hello that lists the leases it holds. The leader confirms
+//! with a quorum that it still leads, and answers with a verdict for each: keep, cancel, kill or
+//! report. Once the requested reports are applied, it proposes `WorkerReady`, and grants resume.
 
 use std::collections::BTreeSet;
 
@@ -75,6 +79,7 @@ impl Leader {
             let known_worker = self.workers.entry(pending.hello.worker).or_default();
             let is_busy = known_worker.has_pending_commands();
             let is_settled = self.rounds.is_settled(pending.round);
+            // Verdicts from an outdated state could kill a trial whose lease is valid.
             if is_busy || !is_settled {
                 continue;
             }
@@ -91,6 +96,7 @@ impl Leader {
                 Some(worker) if is_older || is_registered(&pending.hello, &worker, state) => {
                     self.respond_to_hello(stream, worker, is_older, state, out);
                 }
+                // The hello was applied and the state still differs, so `apply` has refused it.
                 _ if pending.is_proposed => self.close(stream, CloseReason::HelloRejected, out),
                 _ => {
                     pending.is_proposed = true;

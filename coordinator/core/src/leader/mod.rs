@@ -2,6 +2,10 @@
 //!
 //! Effects are the fast path and hellos the source of truth. Any message that was lost or never
 //! sent is recovered by the worker's next hello, so nothing here is durable.
+//!
+//! A worker opens a *stream* and sends a *hello* that lists the leases it holds, each named by its
+//! *fence* (fencing token). Answering the hello establishes a *session*. `dagmar-member` drives
+//! this type, and turns its outputs into proposals and messages.
 
 mod effects;
 mod hello;
@@ -183,6 +187,7 @@ impl Leader {
         self.sessions.insert(stream, session);
         let known_worker = self.workers.entry(worker).or_default();
         known_worker.streams.push(stream);
+        // The caller proposes the hello itself, so count it here as `track_proposal` would.
         known_worker.ending_readiness += 1;
         known_worker.proposed += 1;
         number
@@ -271,6 +276,7 @@ impl Leader {
 
     fn next_session(&mut self) -> Session {
         self.session_count += 1;
+        // With the term in the upper half, sessions keep increasing across leaders.
         Session(self.term.0 << 32 | u64::from(self.session_count))
     }
 
@@ -490,6 +496,7 @@ impl Leader {
     fn process_pending(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
         self.propose_reports(out);
         self.respond_to_hellos(state, out);
+        // Again, because answering a hello handles the messages that were queued behind it.
         self.propose_reports(out);
         self.propose_ready(out);
 
@@ -560,6 +567,8 @@ impl Leader {
         known_worker.ending_readiness = known_worker
             .ending_readiness
             .saturating_sub(u32::from(ends_readiness));
+        // A reconnecting worker becomes ready once the reports that its hello announced are
+        // applied.
         let fences: &mut dyn Iterator<Item = _> = match command {
             Command::Outcomes { outcomes, .. } => &mut outcomes.iter().map(|report| report.fence),
             Command::Returned { returned, .. } => &mut returned.iter().map(|report| report.fence),
@@ -603,6 +612,7 @@ fn split_reports<T>(mut reports: Vec<T>, bytes_of: fn(&T) -> usize) -> Vec<Vec<T
         bytes += size;
     }
 
+    // Cut from the back, so that the earlier indices stay valid.
     for cut in cuts.into_iter().rev() {
         chunks.push(reports.split_off(cut));
     }

@@ -1,4 +1,8 @@
 //! Quorum rounds that confirm the leadership, each shared by all waiting requests.
+//!
+//! A deposed leader may not know it yet, and must not assure a worker that its leases still hold.
+//! So hellos and heartbeats are answered only after a round, which is a Raft read-index request. A
+//! round is *confirmed* when a quorum has answered, and *settled* when its index is applied here.
 
 use std::collections::VecDeque;
 
@@ -31,6 +35,7 @@ impl QuorumRounds {
     /// Asks for a round and returns the number of the first one that counts for this request.
     pub fn request(&mut self, urgency: Urgency) -> u64 {
         self.requested = self.requested.max(Some(urgency));
+        // A round in flight began before the request, so it proves nothing about the present.
         self.started + 1
     }
 
@@ -47,6 +52,7 @@ impl QuorumRounds {
 
     /// When the next round is due; None if no request waits for one.
     pub fn next_start(&self) -> Option<BootTime> {
+        // The answer may have been lost, so start another round after a timeout.
         if self.is_in_flight {
             return Some(self.started_at + QUORUM_ROUND_TIMEOUT);
         }

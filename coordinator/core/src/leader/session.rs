@@ -1,4 +1,8 @@
 //! The leader's end of one stream: message numbers, started trials and messages to send.
+//!
+//! Both ends number their messages, and keep a checksum of the started trials: the XOR of the
+//! hashes of their fences (lease numbers). Heartbeats carry both. On any mismatch the stream is
+//! closed, and the worker's next hello resynchronises the two ends.
 
 use std::collections::BTreeSet;
 
@@ -118,6 +122,7 @@ impl WorkerSession {
         let is_open = matches!(self.phase, SessionPhase::Open);
         let expected = if is_hello { 0 } else { self.received + 1 };
         self.received = message.sequence;
+        // The first message must be a hello, and no later one may be.
         is_hello == is_open && message.sequence == expected
     }
 

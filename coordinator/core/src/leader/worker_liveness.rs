@@ -45,6 +45,8 @@ impl Leader {
             let ends_readiness =
                 known_worker.is_none_or(|known_worker| known_worker.ending_readiness > 0);
             let is_ready = ready == Some(established.number);
+            // An acknowledgement extends the life of the worker's exclusive processes, which is
+            // unsafe if its leases may be about to go to another worker.
             if self.is_up && is_ready && !ends_readiness {
                 session.enqueue_message(ToWorker::HeartbeatAck { number });
                 self.to_flush.insert(stream);
@@ -71,12 +73,15 @@ impl Leader {
             return;
         };
         let known_worker = self.workers.get(&worker.id);
+        // The state is about to change, so leave the decision to a later check.
         if known_worker.is_some_and(KnownWorker::has_pending_commands)
             || self.has_pending_hello(worker)
         {
             return;
         }
 
+        // A connected worker has until its heartbeat times out. A disconnected one has a grace
+        // period in which to reconnect.
         let disconnected = known_worker
             .and_then(|known_worker| known_worker.disconnected)
             .filter(|(disconnected, _)| *disconnected == session)

@@ -1,4 +1,9 @@
 //! The changes to members and tokens, and who may make them.
+//!
+//! A member is a person, an API client or a *fleet* of workers. A *join token* is redeemed for a
+//! certificate, whereas an API token is itself the credential. The admin of a namespace *sees* the
+//! members with a role there, but *manages* only users whose roles are all in that admin's
+//! namespaces.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -165,6 +170,7 @@ impl MemberRow {
     }
 
     fn is_obsolete(&self, now: LogTime) -> bool {
+        // A revoked member is kept, or it could sign in again as a new one.
         !self.is_revoked
             && match self.kind {
                 MemberKind::Fleet(_) => self.needed_until < now,

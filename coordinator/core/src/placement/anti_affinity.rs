@@ -76,6 +76,7 @@ impl State {
         let now = self.log_time();
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
         let has_better = workers.any(|(number, other)| {
+            // The list is in order of failure, so this excludes `worker` and the later failures.
             !avoidance.workers[index..].contains(&number)
                 && other.is_schedulable(self.leader_epoch)
                 && required.fits(other)

@@ -37,7 +37,8 @@ struct Window {
 }
 
 impl Window {
-    /// After the first window, the last quarter of each doubling of the time `since` is open.
+    /// The window that contains `now`. Counted from `since`, windows are open during 0-10 s,
+    /// 17.5-20 s, 35-40 s, 70-80 s, and so on.
     fn at(since: LogTime, now: LogTime) -> Window {
         let Some(doublings) = ((now.0 - since.0) / FIRST_WINDOW.0).checked_ilog2() else {
             return Window {
@@ -117,6 +118,7 @@ impl State {
         let claimed = own
             .map(|other| self.claimed_by(other))
             .fold(Allocation::default(), Allocation::plus);
+        // A claim on a fully busy worker keeps nothing idle.
         self.workers.get(claim.worker).free_cpu_millis() > 0
             && self.exceeds_fair_share(&class.namespace, claimed, capacity)
     }
@@ -186,6 +188,7 @@ impl State {
         if claimants.clone().next().is_none() {
             return u64::MAX;
         }
+        // An isolated trial needs the whole worker, so there is no remainder to share.
         if class.is_isolated || claimants.clone().any(|claimant| claimant.is_isolated) {
             return 0;
         }

@@ -1,4 +1,7 @@
 //! A scheduling class: a resource requirement, its mean run time, and the runs waiting in it.
+//!
+//! Trials of one class need the same from a worker: if one does not fit, none does. The mean run
+//! time decides how many leases a worker may *prefetch*, that is, queue beyond its free CPUs.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -149,6 +152,7 @@ impl SchedulingClass {
         slots
     }
 
+    /// Updates the exponential moving average of the run time, in integers so that replicas agree.
     pub fn add_sample(&mut self, span: Span, ruleset: &Ruleset) {
         let weight = u64::from(ruleset.mean_weight);
         let sample = span.0.saturating_mul(MEAN_SCALE);
@@ -176,6 +180,7 @@ impl SchedulingClass {
         if mean > ruleset.prefetch_trial_time.0 {
             return 0;
         }
+        // Enough trials to keep the worker busy for the prefetch window.
         let capacity = u64::from(cpu_millis / self.cpu_millis());
         let limit = capacity.saturating_mul(ruleset.prefetch_window.0) / mean;
         u32::try_from(limit)

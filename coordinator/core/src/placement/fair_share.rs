@@ -109,6 +109,8 @@ impl Scheduler {
         &self,
         contenders: impl Iterator<Item = (&'a Namespace, Standing)> + Clone,
     ) -> Option<usize> {
+        // The lowest share that anyone would have after one more step. A namespace that has that
+        // much already is a whole step ahead, and has to wait.
         let level = contenders
             .clone()
             .map(|(_, standing)| standing.next_share)
@@ -118,6 +120,7 @@ impl Scheduler {
             .filter(|(_, (_, standing))| standing.share < level);
         let first = eligible.min_by_key(|(_, (namespace, _))| {
             let account = self.account(namespace);
+            // Fences increase, so a tie goes to the namespace that was served least recently.
             (account.lead, account.last_fence)
         });
         first.map(|(index, _)| index)
@@ -180,6 +183,7 @@ impl State {
         let next_share = self.share(namespace, used.plus(next_step), leases + 1, capacity);
         Standing {
             share,
+            // Strictly greater than `share`, or `next_turn` might find nobody eligible.
             next_share: next_share.max(share + 1),
         }
     }

@@ -1,5 +1,9 @@
 //! Granting leases: namespaces take turns, and in each turn the namespace's waiting trial with the
 //! smallest key goes to the next worker with capacity.
+//!
+//! One *round* runs in each log entry. It works on *classes*, which are trials with equal
+//! requirements. Its work is limited, so that an entry stays short; `is_unfinished` asks for
+//! another entry in which to continue.
 
 use std::cmp::Reverse;
 
@@ -66,6 +70,7 @@ enum TurnResult {
 impl State {
     /// Grants leases: step 6 of apply.
     pub(crate) fn schedule(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
+        // Catch up with what this entry has changed.
         self.requeue_touched(entry);
         self.scheduler.expire_slots(entry.now);
         self.scheduler.is_unfinished = false;
@@ -82,6 +87,7 @@ impl State {
             has_deferred: false,
         };
         self.take_turns(&mut round, out);
+        // A round that was cut short has not offered the candidate workers to every class yet.
         if !self.scheduler.is_unfinished {
             self.scheduler.candidates.clear();
         }
@@ -89,6 +95,7 @@ impl State {
         self.scheduler.is_unfinished |= round.has_deferred;
         self.release_claims(&previous_claims);
         self.requeue_avoided(&round.avoided);
+        // Protect the classes that are still waiting from starvation.
         self.reserve(entry);
         for (namespace, classes) in waiting {
             self.reserve_quota(namespace, classes, entry.now);
@@ -109,6 +116,7 @@ impl State {
             .map(|(namespace, classes)| self.contender(namespace, classes, round))
             .collect();
         while let Some(index) = self.next_contender(&contenders) {
+            // This entry is full. Remember where each search stood, for the next one.
             if round.grants >= self.ruleset.grants {
                 self.scheduler.is_unfinished = true;
                 for search in contenders.iter().flat_map(|contender| &contender.open) {
@@ -127,6 +135,7 @@ impl State {
                 TurnResult::Claimed => {}
                 TurnResult::Finished => {
                     let finished = contenders.remove(index);
+                    // Keep the remaining namespaces from taking the room that this one waits for.
                     if !is_alone && let Some(capacity) = round.shared {
                         self.claim_worker(finished.classes, capacity);
                     }
@@ -230,6 +239,7 @@ impl State {
             }
         }
 
+        // Reversed, because `pop` takes from the end.
         open.sort_by_cached_key(|search| Reverse(self.serving_order(search.class)));
         while let Some(mut search) = open.pop() {
             let is_only_class = is_alone && open.is_empty();
@@ -333,6 +343,7 @@ impl State {
                 if queue.key.is_none() && class.waiting.is_empty() {
                     class.blocked_since = entry.now;
                 }
+                // Workers that have been idle all along are not among the candidates.
                 class.needs_full_scan |= queue.key.is_none();
                 class.waiting.insert(WaitingRun {
                     leases,
@@ -405,6 +416,8 @@ impl State {
         let entry = round.entry;
 
         let class = &mut self.scheduler.classes[number];
+        // Each grant can change whose turn it is, and `capacity` ignores the slots of a pool. So a
+        // batch is only safe without rivals and without a pool.
         let is_uncontended = is_only_class && class.waiting.len() == 1 && class.pool.is_none();
         class.blocked_since = entry.now;
         self.unreserve(number);

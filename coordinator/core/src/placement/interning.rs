@@ -65,6 +65,7 @@ impl State {
             positions.push(*missing.entry(Requirements::of_task(task)).or_insert(next));
         }
 
+        // Find the classes that exist already. The namespace's others are candidates for eviction.
         let mut classes = vec![ClassNo(0); missing.len()];
         let mut others = BTreeSet::new();
         for (number, class) in (0..).map(ClassNo).zip(&self.scheduler.classes) {
@@ -80,6 +81,7 @@ impl State {
             }
         }
 
+        // Check the limit before changing anything, so that a refusal has nothing to undo.
         let limit = self.ruleset.namespace_classes;
         let excess = (classes.len() + others.len()).saturating_sub(limit as usize);
         let replaced = excess.min(missing.len());

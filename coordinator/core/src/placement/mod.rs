@@ -1,4 +1,9 @@
 //! The scheduler: classes of equal requirements, and one round of grants in every entry.
+//!
+//! Tasks of one namespace with the same requirements form a *class*, so the scheduler matches
+//! classes with workers instead of examining every ready trial. Start reading at `State::schedule`
+//! in `grant`. `fair_share` picks the namespace, and `worker_selection` the worker. Large steps are
+//! protected from starvation by `reservations` within a namespace, and by `claims` across them.
 
 mod anti_affinity;
 pub(crate) mod claims;

@@ -1,4 +1,7 @@
 //! Pools and mutexes: each lease of a pooled class holds one slot.
+//!
+//! A pool limits how many trials of a namespace run at once across its runs and workers, for
+//! example to protect a database. A mutex is a pool of size 1 that needs no definition.
 
 use std::collections::{BTreeMap, BTreeSet};
 

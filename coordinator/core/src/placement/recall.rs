@@ -1,4 +1,8 @@
 //! Recalling unstarted leases when another worker could run them now, or another namespace waits.
+//!
+//! Short trials are *prefetched*: leased to a busy worker, where they queue for CPUs. A recall only
+//! asks for such a lease back. The lease stays live until the worker answers, because the trial may
+//! have started meanwhile.
 
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::namespace::Namespace;
@@ -87,6 +91,8 @@ impl State {
 
         let mut capacity = self.workers.get(to).free_cpu_millis();
         let now = self.log_time();
+        // Start with the newest lease, which is the least likely to start before the recall
+        // arrives.
         let mut fence = Fence(self.workers.get(from).last_lease);
         while let Some(lease) = self.leases.get(fence).filter(|lease| !lease.is_charged) {
             let cpu_millis = self.scheduler.cpu_millis(lease.class);

@@ -1,5 +1,8 @@
 //! Reservations: a class that has waited too long reserves a worker, so that the smaller steps of
 //! its namespace cannot starve it.
+//!
+//! For example, a step that needs 8 CPUs would never start while steps of 1 CPU take each CPU that
+//! becomes free. The reserved worker gets no more of those, and drains until the large step fits.
 
 use std::cmp::Reverse;
 
@@ -15,7 +18,8 @@ impl State {
     pub(super) fn reserve(&mut self, entry: EntryContext) {
         for number in (0..self.scheduler.classes.len() as u32).map(ClassNo) {
             if self.awaits_other_processes(number) {
-                // It needs no worker yet.
+                // Waiting for a pool or an exclusive process is not starvation, so that time does
+                // not count towards a reservation.
                 self.scheduler.classes[number].blocked_since = entry.now;
             }
             if !self.is_startable(number) {

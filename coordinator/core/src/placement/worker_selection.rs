@@ -3,6 +3,9 @@
 //! A class searches the workers in order, first for free CPUs and then for room to prefetch. The
 //! first worker with capacity gets the trial, unless another one has its resident process or its
 //! input files.
+//!
+//! A class is a set of trials with equal requirements. Usually it examines only the *candidates*:
+//! the workers that may have gained capacity since the last search.
 
 use dagmar_common::ids::{Fence, WorkerNo};
 
@@ -142,6 +145,7 @@ impl State {
     }
 
     pub(super) fn has_isolated(&self, worker: &WorkerRow) -> bool {
+        // An isolated trial is its worker's only lease, so checking the first is enough.
         let held = self.leases.live(Fence(worker.first_lease));
         held.is_some_and(|lease| self.scheduler.classes[lease.class].is_isolated)
     }

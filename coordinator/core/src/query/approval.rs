@@ -49,6 +49,7 @@ impl PendingApproval {
             return Err(ApprovalDenial::NeedsRole(required));
         }
         let is_own = self.initiators.contains(&decision.user);
+        // Rejecting one's own run needs no second person.
         if self.approvers.second_person && decision.is_approved && is_own {
             return Err(ApprovalDenial::NeedsSecondPerson);
         }

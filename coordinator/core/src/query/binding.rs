@@ -2,6 +2,9 @@
 //!
 //! Nothing is stored: the scope of a node does not change once it has started, so its task is bound
 //! again wherever it is needed.
+//!
+//! To *bind* a task is to fill in those names from its *scope*, the values that it can see. Its
+//! cost is estimated in graph edges, and converted to the units that limit the work of a log entry.
 
 use std::sync::Arc;
 
@@ -177,7 +180,8 @@ impl RunRow {
 
         for (name, source, value) in arguments.chain(substituted) {
             let Some(value) = value else { continue };
-            // The graph or the parameters of the run have it, and each item would repeat it.
+            // Leave out a large value that the graph or the run's parameters hold already.
+            // Otherwise the record of each item would repeat it.
             let is_recorded_elsewhere = value.raw_json().len() > LARGE_VALUE_BYTES
                 && source.is_none_or(|source| self.initial_scope.get(source) == Some(&value));
             if !is_recorded_elsewhere {

@@ -1,4 +1,8 @@
 //! A step's request for a decision of the leader, with everything that the decision depends on.
+//!
+//! Evaluating a `when`, compiling a generated section or listing map items cannot happen inside
+//! `apply`. It emits `Effect::Decide` instead; the leader fetches the inputs here, computes the
+//! answer, and proposes `Command::Decided`.
 
 use std::collections::BTreeSet;
 
@@ -166,6 +170,7 @@ fn section_has_failed(run: &RunRow, node: u32) -> bool {
 /// Whether a cause of failure is among the steps that lead to this node.
 fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
     let frame = run.frames.get(run.nodes.get(node).frame);
+    // A section stores only outgoing edges, so reverse them to search upstream.
     let mut predecessors: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
     for from in section.nodes() {
         for to in section.edges(from).targets.iter() {

@@ -1,4 +1,6 @@
 //! The cluster-wide queue: steps that wait for a worker, grouped by their requirements.
+//!
+//! Autoscaling relies on these numbers, so they include only steps that another worker would help.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -56,6 +58,8 @@ impl State {
             let number = run.queues[index].class;
             let class = &self.scheduler.classes[number];
             let time_limit = longest_time_limit(run, index);
+            // The scheduler separates steps by priority and time limit, but they need the same kind
+            // of worker.
             let placement = class.placement.clone().with_lifetime(None);
             let placement = Placement {
                 priority: 0,
@@ -78,6 +82,7 @@ impl State {
                     workers: self.unavailable_workers(number),
                 });
             demand.steps += steps;
+            // None means unlimited, so it wins over any limit.
             demand.time_limit = demand.time_limit.zip(time_limit).map(|(a, b)| a.max(b));
         }
 

@@ -1,4 +1,7 @@
 //! A short description of why a step ended.
+//!
+//! To keep rows small, the state stores mostly just an `EndReason` and the node that caused it. The
+//! text, such as "upstream failed: load", is built here when a record is read.
 
 use dagmar_common::error::sanitize;
 use dagmar_common::graph::{BindError, CompositeMode, NodeKind, StepArgument};

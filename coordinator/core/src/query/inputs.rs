@@ -1,4 +1,8 @@
 //! The inputs recorded for an attempt: parameters written by steps, and input files.
+//!
+//! An attempt keeps its inputs as a *view*: a persistent tree that shares most of its nodes with
+//! the views of earlier steps. Writing each one out in full would make the run log of a long chain
+//! quadratic, so beyond a size limit a record lists only what is new in its frame.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -79,6 +83,7 @@ impl InputTracker {
                 break;
             }
         }
+        // Also within the budget, because a later record must know what this one has emitted.
         let mut unemitted = BTreeMap::new();
         if !self.is_single_record {
             self.collect_unemitted(view, &mut unemitted);

@@ -51,6 +51,8 @@ impl State {
                 .sum::<u64>();
         }
 
+        // The scheduler counts leases that are queued on a worker as used. To users they are
+        // waiting.
         let prefetched = self
             .workers
             .rows

@@ -1,4 +1,7 @@
 //! The results of preceding steps, as passed to a failure handler or a finalizer.
+//!
+//! These tell the step what it is cleaning up after: the state of its section, and for each failed
+//! step the path, the map item, the reason and the last lines of output.
 
 use dagmar_common::graph::{EdgeKind, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};

@@ -92,6 +92,7 @@ impl QueueClock {
             return;
         }
 
+        // Older marks may be coarser: the error stays a small fraction of the wait.
         self.marks.dedup_by(|later, earlier| {
             let span = later.latest.since(earlier.earliest);
             let is_close = span.0 <= now.since(later.latest).0 / PRECISION;

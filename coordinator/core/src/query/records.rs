@@ -1,4 +1,9 @@
 //! The run log of a run as a stream of records, one node at a time, so that memory stays bounded.
+//!
+//! This is a depth-first walk with an explicit stack. A map `each` with one step `fit` yields
+//! `each`, the frame `each.0`, `each.0.fit`, the frame `each.1`, and so on. An open frame is read
+//! from its node rows, and an ended one from its *block* of summaries. Consecutive items that ended
+//! identically yield one `Repeated` record.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -210,6 +215,7 @@ impl CompositeCursor {
     /// The next frame, open or ended; None at the items that have no frame yet.
     fn next_entry(&mut self, state: &State, run: &RunRow) -> Option<CompositeEntry> {
         let group = run.groups.get(self.group);
+        // An item that waits to be retried has neither a frame nor a record, so step over it.
         while group.retried.contains(&self.next) {
             self.take_label(run);
         }
@@ -382,6 +388,7 @@ impl RunRow {
         }
 
         let group = self.groups.get(group);
+        // Ranges are indexed only by their first item, so search backwards for the nearest.
         let range = (0..=*item)
             .rev()
             .find_map(|first| group.range_starting_at(first))?;
@@ -492,6 +499,7 @@ impl RunRow {
             _ => reused.and_then(|reused| reused.wait_ended_at),
         };
 
+        // Attempt numbers continue across the retries of a run.
         let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
         let mut attempts = imported.map_or_else(Vec::new, |imported| imported.attempts);
         for mut attempt in self.own_attempts(state, block, no, &summary) {

@@ -1,4 +1,8 @@
 //! Whether a run has more work for a function with `reuse`.
+//!
+//! Such a function runs in a *resident* process, which its worker keeps between trials. When the
+//! process is idle, the worker asks the leader whether to end it. The search is bounded, and
+//! answers yes when it gives up: that only keeps the process for longer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,6 +66,7 @@ impl CallIndex {
 impl CallSites {
     fn insert(&mut self, graph: &Graph, site: (SectionNo, NodeNo)) {
         let mut next = Some(site);
+        // Stop at a node that is known already, since the composites around it are too.
         while let Some((section, node)) = next
             && self.0.entry(section).or_default().insert(node)
         {

@@ -272,6 +272,7 @@ impl RunRow {
         let summary = NodeSummary::from_row(node);
         let group = self.group_of(root, no, &summary);
         let trial = self.last_trial(&summary);
+        // A running composite is `Leased` too, and a leased task may still be queued on its worker.
         let is_leased = summary.status == NodeStatus::Leased && group.is_none();
         let is_running = is_leased && running.is_none_or(|running| running.contains(fence));
 

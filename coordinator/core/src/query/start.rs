@@ -45,7 +45,8 @@ impl State {
             .copied()
             .or(context.code_snapshot);
 
-        // Here and not in the graph, so that it also applies to generated steps.
+        // A reproduction adjusts the task here rather than in the graph, so that generated steps
+        // are covered too.
         let task = match &context.reproduction {
             Some(reproduction) => Arc::new(task.at_step(&path, reproduction)),
             None => task,
@@ -69,7 +70,7 @@ impl State {
             preceding_steps,
             reuse,
             has_namespaces: !self.namespaces().has_only_default(),
-            // The record of an earlier generation does not say whether it saved one.
+            // Imported attempts do not say whether they saved a checkpoint, so assume they did.
             may_have_checkpoint: node.has_checkpoint || run.earlier_attempts(row) > 0,
             project,
             in_place_snapshot: context.in_place_snapshot,

@@ -44,6 +44,7 @@ impl RunView<'_> {
             }
         }
 
+        // Nothing in an unopened section has started, at any depth.
         while let Some(number) = unopened.pop_first() {
             let section = graph.section(number);
             for node in section.nodes() {

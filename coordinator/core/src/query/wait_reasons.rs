@@ -1,4 +1,7 @@
 //! Reasons why a run or a step waits: a pure function of the state, equal on every replica.
+//!
+//! The scheduler does not record why it passed a step over. This file repeats its checks on demand,
+//! in a form that names the obstacle, so a new condition in `placement` needs a counterpart here.
 
 use std::sync::Arc;
 
@@ -539,6 +542,7 @@ fn add_upstream_reasons(
         }
     }
 
+    // All predecessors have ended, but the engine has yet to move the step on.
     if reasons.len() == count_before {
         reasons.push(WaitReason::Agenda);
     }
@@ -752,6 +756,7 @@ pub fn unschedulable_steps(state: &State, run: RunNo) -> Vec<(Arc<str>, WaitReas
             .map(|(_, worker)| worker);
         let worker_reasons =
             workers.map(|worker| Some((worker.name.clone(), permanent_reason(class, worker)?)));
+        // A single worker without a permanent obstacle makes the step schedulable.
         let Some(workers) = worker_reasons.collect::<Option<Vec<_>>>() else {
             continue;
         };

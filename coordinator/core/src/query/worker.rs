@@ -210,7 +210,7 @@ impl State {
 
     /// Whether a worker may report on some lease in the namespace.
     pub fn has_lease_in(&self, worker: WorkerNo, namespace: &Namespace) -> bool {
-        // The worker's own list usually decides it.
+        // Try the worker's live leases first. The full scan is needed only for expired ones.
         let live = self
             .leases_of(worker)
             .filter_map(|fence| self.leases.get(fence));

@@ -1,5 +1,9 @@
 //! Compares a changed graph with that of an earlier run: which steps cannot reuse their results,
 //! and why.
+//!
+//! Steps are matched by name, section by section, and a change invalidates everything downstream.
+//! Results are keyed by wildcard path: `each.*.fit` stands for `fit` in every item of the map
+//! `each`.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -280,6 +284,7 @@ impl Comparison<'_> {
             .unwrap_or_default();
         let current = steps_by_name(changed, number);
         let reordered = self.reordered_writers(prefix, &earlier_steps, &current);
+        // Find each step's own reasons to run again.
         let mut reasons = BTreeMap::new();
         let mut reevaluated = BTreeSet::new();
         for node in section.nodes() {
@@ -304,6 +309,8 @@ impl Comparison<'_> {
             reasons.insert(node, step_reasons);
         }
 
+        // Then invalidate what follows. A step without a reason of its own can still end
+        // differently, if a nested step has changed or its condition reads a changed parameter.
         let is_partly = |node: &NodeNo| {
             reevaluated.contains(node)
                 || self
@@ -349,6 +356,7 @@ impl Comparison<'_> {
         let reasons = match previous {
             Some(previous) => self.compare_nodes(path, [previous.kind, kind]),
             None => {
+                // Called only to register the new step's tasks, including nested ones.
                 self.compare_nodes(path, [NodeKind::Stub, kind]);
                 vec![PlanReason::NewStep]
             }
@@ -368,6 +376,7 @@ impl Comparison<'_> {
             NodeKind::Composite(composite) => graph.composite(composite).referenced_names(),
             _ => Vec::new(),
         };
+        // A substring match can only err towards running a step again.
         let is_read = |name: &str| when.contains(name) || referenced.contains(&name);
         self.external
             .parameters
@@ -513,6 +522,7 @@ impl Comparison<'_> {
             let is_list = Some(*name) == list;
             let decides = !is_list && self.deciding.contains(name);
             match (&task.arguments, self.external.used_values.get(path)) {
+                // A task with `with` gets only the values that it names, which were checked above.
                 (Some(_), _) => decides,
                 (None, Some(used)) if used.names.contains(&***name) => true,
                 (None, Some(used)) if !used.sees_all => decides,
@@ -739,6 +749,7 @@ fn steps_by_name(graph: &Graph, number: SectionNo) -> BTreeMap<&str, StepInfo<'_
                 .iter()
                 .map(|node| section.name(*node))
                 .collect();
+            // Numbers shift when steps are added, so blank them and compare the names instead.
             let condition = Condition {
                 section: SectionNo(0),
                 node: NodeNo(0),

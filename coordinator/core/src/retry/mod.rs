@@ -1,5 +1,9 @@
 //! Retrying an ended run, unchanged or with a changed graph: which steps run again, and what the
 //! next generation or a new run imports.
+//!
+//! The run log is streamed twice. `RetryPlanner` first learns how the steps ended and decides what
+//! runs again; `RetryPlan` then collects the records to import. Steps are named by *dot path*, in
+//! which step names alternate with the keys of frames: `each.3.fit` is `fit` in item 3 of `each`.
 
 mod changes;
 mod marks;
@@ -240,6 +244,7 @@ impl<'a> RetryPlanner<'a> {
                 .map_err(RetryError::CannotMark)?;
         }
 
+        // A step with `idempotent: false` that may have run is repeated only if the user names it.
         for path in self.outcomes.executed_non_idempotent() {
             let is_chosen = self.selection.covers(path) || self.marks.contains(path);
             if !is_chosen {
@@ -528,6 +533,7 @@ impl RetryPlan {
             return Ok(());
         }
 
+        // Without a result, an interrupted step would start again, so import it as failed.
         if node.status == NodeStatus::Cancelled && !node.attempts.is_empty() && !runs_again {
             node.status = NodeStatus::Failed;
             node.reason = MAY_HAVE_RUN.into();
@@ -563,6 +569,7 @@ impl RetryPlan {
             self.traces
                 .extend(trace.map(|(key, value)| StoredResult { step, key, value }));
         } else {
+            // Keep only the attempts, so that their numbering continues.
             node.status = NodeStatus::Waiting;
             node.reason = Arc::default();
             node.approval = None;
@@ -570,6 +577,7 @@ impl RetryPlan {
             node.exported.clear();
         }
 
+        // A new run inherits no attempts. It sees a reused result as a cache hit from `source`.
         if let Some(source) = &self.source {
             if !is_reused {
                 return Ok(());

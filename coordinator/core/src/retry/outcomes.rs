@@ -1,4 +1,8 @@
 //! How the steps of an archived run ended, as far as a retry needs to know.
+//!
+//! This is filled by the first pass over the run log, and read by `plan`. To stay small for huge
+//! maps, it treats an unlisted step as succeeded, and lists only the frames (items, iterations and
+//! branches) that the search has to enter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -157,8 +161,10 @@ impl StepOutcomes {
         if outcome == StepOutcome::Succeeded {
             return;
         }
+        // Successful items skip steps too, such as their failure handlers. Storing those would cost
+        // an entry for every item.
         let is_in_frame = node.path.contains('.');
-        if outcome == StepOutcome::Skipped && is_in_frame && !self.is_marked(&node.path) {
+        if outcome == StepOutcome::Skipped && is_in_frame && !self.is_in_marked_frame(&node.path) {
             return;
         }
         self.mark_frames(&node.path);
@@ -166,7 +172,7 @@ impl StepOutcomes {
     }
 
     /// Whether the frame around a step is one to look into.
-    fn is_marked(&self, path: &str) -> bool {
+    fn is_in_marked_frame(&self, path: &str) -> bool {
         let Some((frame, _)) = path.rsplit_once('.') else {
             return true;
         };

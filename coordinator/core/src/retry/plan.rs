@@ -1,4 +1,8 @@
 //! The steps that run again: the causes of a failure, and everything downstream of them.
+//!
+//! The search descends only into frames (items, iterations and branches) with a failure, a change
+//! or a selected step. A *source* is a node whose result may change, so its successors run again. A
+//! map with one failed item is a source, although its other items keep their results.
 
 use std::collections::BTreeSet;
 
@@ -107,7 +111,7 @@ impl RerunSearch<'_> {
                 sources.push(node);
             }
 
-            // A composite with items to keep is only opened again.
+            // A failed composite is left out: listing it would also discard its successful items.
             if is_selected || (is_cause && !matches!(section.kind(node), NodeKind::Composite(_))) {
                 rerun_nodes.insert(node);
             }
@@ -156,6 +160,7 @@ impl RerunSearch<'_> {
         for node in downstream {
             self.rerun.from_scratch.insert(path(node).into());
         }
+        // Being downstream is not enough to repeat a step with `idempotent: false`.
         for node in reached {
             if !self.outcomes.is_executed_non_idempotent(&path(node)) {
                 rerun_nodes.insert(node);
@@ -213,6 +218,8 @@ impl RerunSearch<'_> {
             } else if is_cause || causes == Causes::AllFailed {
                 self.search_frame(body, &indices, causes)
             } else {
+                // The failures in this composite are not retried, but it may contain a selected or
+                // changed step.
                 let has_changes = self
                     .changes
                     .is_some_and(|changes| !changes.instances.is_empty());
@@ -228,6 +235,7 @@ impl RerunSearch<'_> {
             }
         }
 
+        // The reducer combines all items, so its result is invalid if any of them changes.
         if is_source && let Some(reducer) = composite.reducer() {
             let frame = format!("{path}.{}", composite.frame_key(0, reducer));
             if reruns_items {

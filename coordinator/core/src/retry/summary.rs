@@ -103,6 +103,7 @@ impl PlanSummary {
         let (action, mut reasons) = if rerun == 0 && instances.marked > 0 {
             (TaskAction::Reuse, Vec::new())
         } else if rerun == 0 && has_results && !changed.is_empty() {
+            // Only a step that must not run twice keeps its result despite a change.
             (TaskAction::Reuse, vec![PlanReason::NotIdempotent(changed)])
         } else if !changed.is_empty() {
             (TaskAction::Run, changed)

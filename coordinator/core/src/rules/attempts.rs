@@ -15,6 +15,7 @@ impl RunTurn<'_> {
     pub(super) fn on_attempt_failed(&mut self, row: u32, reason: ExitReason, worker: WorkerNo) {
         let Some(task) = self.task(row) else { return };
         let backoff = task.backoff;
+        // With `retry_on`, only the listed exit codes are worth another attempt.
         let is_final = !task.retry_on.is_empty()
             && !matches!(reason, ExitReason::Code(code) if task.retry_on.contains(&code));
         let failed = self.count_failure(row);
@@ -71,6 +72,7 @@ impl RunTurn<'_> {
     pub(super) fn count_failure(&mut self, row: u32) -> u32 {
         let node = self.run.nodes.get_mut(row);
         node.failed_attempts = node.failed_attempts.saturating_add(1);
+        // The worker has survived this attempt, so the step is no longer suspected of crashing it.
         node.crashes = 0;
         node.flags.clear(NodeFlags::ISOLATED);
         if let Some(avoidance) = self.run.avoidances.get_mut(&row) {

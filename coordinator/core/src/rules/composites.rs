@@ -1,6 +1,10 @@
 //! Composites: their frames, which open lazily from a cursor, and what depends on their mode.
 //!
 //! Frames that ended identically are stored as one range.
+//!
+//! A *frame* is one map item, loop iteration or branch, and a *group* is the row that tracks the
+//! frames of one composite node. A group goes through `start_group`, then `open_next_frame` and
+//! `end_nested_frame` for each frame, and finally `on_frames_ended`.
 
 use std::sync::Arc;
 
@@ -86,6 +90,7 @@ impl RunTurn<'_> {
             merge: MergeState::default(),
             outputs: ValueView::default(),
         };
+        // Steps count as waiting before their frames open, so that progress shows the real total.
         let steps = self.run.unopened_steps(&group);
         group.counts.waiting = steps;
         let group = self.run.groups.push(group);
@@ -124,6 +129,7 @@ impl RunTurn<'_> {
         };
 
         let item = next.item;
+        // Any other item is an earlier one that is being retried.
         if item == row.next {
             row.next += 1;
         } else {
@@ -141,6 +147,8 @@ impl RunTurn<'_> {
             .chain(std::iter::once(item))
             .collect();
         let body = self.run.body(self.run.groups.get(group), item);
+        // The agenda is a stack, so the new frame starts before the next one opens. If it ends at
+        // once, the next one reuses its rows.
         self.run.agenda.push(AgendaItem::OpenFrames { group });
         let frame = self.open_frame(body, group, item, next.start..next.end, indices);
         self.bind_item(frame);
@@ -234,6 +242,7 @@ impl RunTurn<'_> {
 
     /// Ends a frame of a composite: keeps its record and frees its rows.
     pub(super) fn end_nested_frame(&mut self, frame: u32) {
+        // Both calls read the frame's values, which are dropped below.
         let has_next_iteration = self.has_next_iteration(frame);
         self.record_frame(frame);
         let row = self.run.frames.get_mut(frame);
@@ -319,6 +328,8 @@ impl RunTurn<'_> {
 
         let group = self.run.groups.get_mut(row.group);
         group.has_results |= !result.is_empty();
+        // Store as little as possible: extend the last range, or else share its block of node
+        // summaries, or else write a new block.
         let mut block = None;
         if let Some(last) = group.ranges.last_mut()
             && !is_distinct
@@ -463,6 +474,7 @@ impl RunRow {
             (0, 0) if tolerated > 0 => (NodeStatus::Succeeded, EndReason::FailuresAllowed),
             (0, 0) => (NodeStatus::Succeeded, EndReason::Normal),
             (0, _) => (NodeStatus::Failed, EndReason::ItemsFailed),
+            // `fail_fast` cancelled the other frames, but the failure is the cause to report.
             (_, 1..) if group.is_halted => (NodeStatus::Failed, EndReason::ItemsFailed),
             (_, _) if group.is_halted => (NodeStatus::Cancelled, EndReason::FailFast),
             (_, _) => (NodeStatus::Cancelled, EndReason::RunStopped),

@@ -33,6 +33,7 @@ impl RunTurn<'_> {
         let Some(condition) = self.run.condition(row) else {
             return self.start_node(row);
         };
+        // A condition without an expression stands for `enabled: false`.
         if condition.when.is_none() {
             return self.end_node(row, NodeStatus::Skipped, EndReason::Disabled, NONE);
         }
@@ -47,6 +48,7 @@ impl RunTurn<'_> {
             node: row,
         });
         self.request_decision(row);
+        // The status is unchanged, but watchers need an event to notice the approval request.
         self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
     }
 
@@ -56,6 +58,8 @@ impl RunTurn<'_> {
         self.request_decision(row);
     }
 
+    /// Asks the leader to decide. The new sequence number is the request's *ticket*: an answer must
+    /// quote it, so that a late one cannot reach another node that reuses this row.
     pub fn request_decision(&mut self, row: u32) {
         *self.ready_sequence += 1;
         let node = self.run.nodes.get_mut(row);
@@ -71,6 +75,7 @@ impl RunTurn<'_> {
     /// Applies the decision for a pending request.
     pub fn apply_decision(&mut self, row: u32, decision: NodeDecision) {
         let is_content = self.run.awaiting_content.contains(&row);
+        // A wait for a wall time stays pending, so that each new leader sets its timer again.
         if !matches!(decision, NodeDecision::WaitUntil(_)) {
             self.clear_decision_request(row);
         }

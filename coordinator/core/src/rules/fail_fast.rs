@@ -122,6 +122,8 @@ impl RunTurn<'_> {
             frame += 1;
             scanned += 1;
             self.units += u32::from(scanned % self.ruleset.edges_per_unit == 0);
+            // Push the continuation first: the agenda is a stack, so the frame is halted before
+            // this scan resumes.
             if is_in_group || self.units >= unit_limit {
                 self.run
                     .agenda

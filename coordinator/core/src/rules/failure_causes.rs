@@ -1,4 +1,7 @@
 //! Finds the failures whose handlers still led to `fail`.
+//!
+//! For example, `train` fails, its `on_failure` step `clean_up` succeeds, and the next node is
+//! `fail`. The failure was handled, but `train` is still the reason why the section failed.
 
 use std::collections::BTreeSet;
 
@@ -34,6 +37,7 @@ fn search(
     fail_nodes: &[NodeNo],
     follow_bypassed: bool,
 ) -> BTreeSet<NodeNo> {
+    // A section stores only outgoing edges, so reverse the ones that were taken.
     let mut taken_from: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
     for node in section.nodes() {
         let status = status[node.0 as usize];

@@ -1,4 +1,6 @@
 //! Opening and ending frames. The end of the root frame ends the run.
+//!
+//! A frame is one instance of a section: the pipeline itself, a map item, an iteration or a branch.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -44,6 +46,7 @@ impl RunTurn<'_> {
             indices,
             item_values: Vec::new(),
         };
+        // Reuse the rows of an ended frame of this section, for which the run is charged already.
         let frame = match self.run.free_frames.get_mut(&section.0).and_then(Vec::pop) {
             Some(frame) => {
                 row.first_row = self.run.frames.get(frame).first_row;
@@ -65,6 +68,7 @@ impl RunTurn<'_> {
         self.run
             .agenda
             .push(AgendaItem::StartFrame { frame, from: 0 });
+        // The last regular step to end triggers the finalizers, but a section may have none.
         if self
             .run
             .graph
@@ -96,6 +100,9 @@ impl RunTurn<'_> {
 
             if rows.incoming(no) == 0 && self.may_proceed(first + no.0) {
                 let is_head = rows.is_head(no);
+                // A plain task only joins a queue, so the scan can go on. Any other node may add
+                // agenda items that go first, so the scan saves its position beneath them and
+                // returns.
                 let only_enqueues = is_head
                     && self.run.is_plain_task(rows.kind(no))
                     && self.run.condition(first + no.0).is_none()

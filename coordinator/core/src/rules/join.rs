@@ -1,4 +1,9 @@
 //! Edges and joins: how the end of a node decides which successors run.
+//!
+//! When a node ends, all of its outgoing edges *end*, but only some are *taken*: `next` and `needs`
+//! after a success, `on_failure` after a failure. A successor waits until all of its incoming edges
+//! have ended. It runs if one was taken and all of its `needs` succeeded. Otherwise it is skipped,
+//! which ends its own edges in turn.
 
 use std::collections::BTreeSet;
 
@@ -56,6 +61,8 @@ impl RunTurn<'_> {
             let successor = self.run.nodes.get_mut(first + target.0);
             source.deliver(successor, kind);
             let is_reached = successor.flags.has(NodeFlags::EDGE_TAKEN);
+            // `fail_fast` must not wait for the other edges into `fail`: they come from the very
+            // steps that it should stop.
             if target_kind == NodeKind::Fail && is_reached && self.run.graph.has_fail_fast {
                 self.mark_failing(self.run.nodes.get(row).frame);
             }
@@ -130,6 +137,8 @@ impl RunTurn<'_> {
 
     /// Evaluates the join of a node once all of its edges have ended.
     fn evaluate_join(&self, row: u32) -> JoinResult {
+        // A finalizer, or a condition that reads the states of steps, may want to run precisely
+        // because a predecessor failed. So the condition decides, not the edges.
         let overrides_join = self.run.condition(row).is_some_and(|condition| {
             !condition.referenced_steps.is_empty() || condition.finalizer.is_some()
         });
@@ -261,6 +270,7 @@ impl NodeRow {
 
         if kind == EdgeKind::Needs && source.state != StepState::Succeeded {
             self.flags.set(NodeFlags::NEEDS_UNMET);
+            // `back_link` names the cause of the skip, and a failure takes precedence.
             if !self.flags.has(NodeFlags::UPSTREAM_FAILED) {
                 self.back_link = self.back_link.min(source.no.0);
             }

@@ -1,4 +1,8 @@
 //! What happens to a trial whose lease ends without an outcome.
+//!
+//! The worker has returned the lease or was lost. That is usually not the step's fault, so it runs
+//! again. But a step can also be what kills its workers: after repeated crashes it is *isolated* on
+//! a worker of its own, and at the crash limit it fails.
 
 use std::sync::Arc;
 
@@ -87,6 +91,8 @@ impl RunTurn<'_> {
             self.add_lost_attempt(row, fence, lease, status);
         }
 
+        // Unless the node ends, the expired lease stays in the table, so that a worker that comes
+        // back before the next grant can still report its outcome.
         match next {
             AfterExpiry::Ready => self.make_ready(row),
             AfterExpiry::Backoff(wait) => self.back_off(row, wait),
@@ -174,6 +180,7 @@ impl RunTurn<'_> {
             })),
             usage: None,
         };
+        // Count the consecutive losses under this attempt number, newest first.
         let last = node.last_trial;
         let mut previous = 0;
         let mut count = 0;
@@ -203,6 +210,7 @@ impl RunTurn<'_> {
         self.stop_waiting(row);
         let node = self.run.nodes.get_mut(row);
         node.status = NodeStatus::Leased;
+        // The worker is alive after all, so the loss was not a crash.
         node.crashes = node.crashes.saturating_sub(1);
         if u32::from(node.crashes) < self.ruleset.isolate_after {
             node.flags.clear(NodeFlags::ISOLATED);

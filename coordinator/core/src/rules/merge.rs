@@ -1,4 +1,8 @@
 //! Merging the results of a composite's frames: a map builds lists; otherwise the later frame wins.
+//!
+//! For example, if three map items return `score` as 1, 2 and 3, the steps after the map see `[1,
+//! 2, 3]`, in item order whichever ended first. A map with a reducer merges twice: once to build
+//! the reducer's lists, and again to take its results.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,6 +45,7 @@ impl RunTurn<'_> {
         let failures_as = composite
             .allowance()
             .map(|allowance| Arc::from(allowance.failures_as.as_str()));
+        // This name is reserved for the map's own list of failed items, which is added below.
         if let Some(name) = &failures_as {
             names.remove::<Arc<str>>(name);
         }
@@ -195,6 +200,7 @@ impl GroupRow {
 
     /// Returns the footprint of what it has copied.
     fn merge_next(&mut self, makes_lists: bool) -> u64 {
+        // The frames of a conditional start at the chosen branch, not at 0.
         let item = self.merge.next.max(self.first);
         let Some(range) = self.range_starting_at(item) else {
             unreachable!("item {item} has ended without a record")

@@ -1,4 +1,12 @@
 //! The rules of a run: which node runs, how it ends and what follows, one turn at a time.
+//!
+//! One event can affect a million nodes, but applying a log entry must stay short. So the rules
+//! push follow-up work on the run's *agenda*, a stack, and `apply` gives each run *turns* to
+//! process it. A turn is measured in *units* of work rather than in time, so all replicas stop at
+//! the same point.
+//!
+//! Most arguments are row numbers in the run: `row` is a node, `frame` an instance of a section
+//! (such as one map item), and `group` a started composite with its frames.
 
 mod attempts;
 mod budget;
@@ -134,6 +142,7 @@ impl RunTurn<'_> {
         }
     }
 
+    /// Tells the scheduler that the run's queues or leases have changed in this entry.
     pub fn touch(&mut self) {
         if !self.run.is_touched {
             self.run.is_touched = true;

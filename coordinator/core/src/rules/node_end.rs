@@ -1,4 +1,8 @@
 //! The end of a node, by an outcome or a stop, and its effect on the frame.
+//!
+//! A frame is the instance of a section that contains the node; it ends with its last node. Outputs
+//! go into the node's *view*, the values that its successors inherit. If two nodes write the same
+//! name, their *rank* in the graph decides, not the order in which they happened to end.
 
 use std::sync::Arc;
 
@@ -36,6 +40,8 @@ impl RunTurn<'_> {
                 | EndReason::BindError
                 | EndReason::WaitEnded
         );
+        // Frames that end alike share one record, which cannot hold trials, nested frames or
+        // errors.
         let needs_own_record = node.last_trial != NONE || node.link != NONE || has_error;
         let frame_no = node.frame;
         let frame = self.run.frames.get_mut(frame_no);
@@ -87,6 +93,7 @@ impl RunTurn<'_> {
             self.run.leases -= 1;
             self.touch();
         } else {
+            // A late outcome: the lease had expired, and the node was waiting to run again.
             self.stop_waiting(row);
         }
 
@@ -105,7 +112,8 @@ impl RunTurn<'_> {
             self.publish_outputs(row, output_view);
         } else if matches!(ending, TrialStatus::Failed(_)) && !outputs.is_empty() && !is_unanswered
         {
-            // The next attempt must see the same inputs as this one.
+            // Only the last attempt publishes its files: a further attempt must see the same inputs
+            // as this one.
             if u32::from(number) >= self.max_attempts(row) && memory_increase.is_none() {
                 self.publish_files(row, outputs);
             }

@@ -63,6 +63,8 @@ impl RunRow {
     pub fn restart_target(&self, path: &str) -> Result<RestartTarget, RestartError> {
         let mut section = SectionNo(0);
         let mut first = self.frames.get(0).first_row;
+        // A path alternates between node names and frame keys, as in `each.3.fit`. Descend through
+        // the open frames until a node or an item has ended.
         let mut segments = path.split('.');
         loop {
             let name = segments.next().ok_or(RestartError::NotEnded)?;
@@ -272,6 +274,7 @@ impl RunTurn<'_> {
 
         let section = self.run.section(frame);
         let first = self.run.frames.get(frame).first_row;
+        // The frame stays failed if another step, which is not being retried, also fails it.
         let has_failed = section
             .nodes()
             .any(|no| match self.run.nodes.get(first + no.0).status {
@@ -288,6 +291,7 @@ impl RunTurn<'_> {
                 self.run.groups.get_mut(group).failing_items.remove(&item);
             }
         }
+        // The reset also erased the edges from nodes that stay ended, and will not end again.
         self.replay_edges(frame, &downstream);
         self.run_node(row);
     }
@@ -325,6 +329,7 @@ impl RunTurn<'_> {
         let row = self.run.groups.get_mut(group);
         let index = std::mem::replace(row.range_by_item.get_mut(item), NONE);
         let range = row.ranges.get_mut(index);
+        // Empty the range rather than remove it, because `range_by_item` refers to later rows.
         range.count = 0;
         range.result = ValueView::default();
         row.ended -= 1;

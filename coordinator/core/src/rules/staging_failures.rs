@@ -1,4 +1,7 @@
 //! Staging failures, and the workers that a step's retry avoids.
+//!
+//! Staging is what a worker does before it starts the process, such as fetching input files. A
+//! failure there is more likely the worker's fault than the step's, so the trial tries elsewhere.
 
 use std::sync::Arc;
 

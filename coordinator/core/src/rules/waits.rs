@@ -176,6 +176,7 @@ impl RunTurn<'_> {
     /// The reason with which a polled task fails, once its timeout has passed.
     fn poll_timeout_reason(&self, row: u32) -> Option<String> {
         let timeout = self.run.poll_at(row)?.timeout?.to_exact_text();
+        // `on_wait_timer` clears the timer when it fires.
         let has_passed = self.run.waits.get(&row)?.timer.is_none();
         has_passed.then(|| format!("timed out: the command did not succeed within {timeout}"))
     }

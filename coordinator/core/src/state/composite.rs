@@ -1,4 +1,8 @@
 //! The row of a running composite: a cursor over its frames, and records of the ended ones.
+//!
+//! A composite (map, loop, parallel, conditional or nested section) runs a section once for each
+//! *frame*, and this row is called its *group*. Frames open lazily and free their rows when they
+//! end, so a map of a million items has node rows only for the items in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};

@@ -1,5 +1,8 @@
 //! Tables of copy-on-write pages: freezing costs one pointer per page, and rows cost nothing until
 //! they are written.
+//!
+//! To *freeze* a table is to take an immutable copy for a snapshot, which can then be encoded while
+//! `apply` keeps changing the original.
 
 use std::sync::Arc;
 
@@ -142,6 +145,7 @@ impl<T: Freeze> Page<T> {
     pub fn share(&mut self) {
         if let Page::Owned(rows) = self {
             let mut rows = std::mem::take(rows);
+            // A row without a destructor owns no nested column, so it has nothing to freeze.
             if std::mem::needs_drop::<T>() {
                 for row in &mut rows {
                     row.freeze();
@@ -182,6 +186,7 @@ impl<T: Clone> Page<T> {
             Page::Owned(_) => return,
             Page::Shared(rows) => {
                 let rows = std::mem::take(rows);
+                // If the snapshot has been dropped already, the page is taken back without a copy.
                 Arc::try_unwrap(rows).unwrap_or_else(|rows| (*rows).clone())
             }
             Page::Uniform(row) => vec![(**row).clone(); len],

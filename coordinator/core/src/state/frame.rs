@@ -1,4 +1,7 @@
 //! The row of an open frame: one instance of a section, with a block of node rows.
+//!
+//! A run has a root frame for the pipeline itself, and one for each map item, loop iteration or
+//! branch in progress. Node `n` of the section is row `first_row + n` of the run's nodes.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! Leases by fence: the latest one of each unfinished trial, and the outcomes recorded last.
+//!
+//! A lease lets one worker run one trial. Its *fence* is a fencing token that increases with each
+//! grant, so live fences are mostly consecutive and serve as indexes into a sparse, paged array.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
 //! The replicated state: the result of all applied entries, and nothing else.
+//!
+//! Tables refer to each other by row number. A *slot* is the position of a run in the run table,
+//! and is reused once the run is archived. Fields described as *derived* can be rebuilt from the
+//! rows.
 
 pub(crate) mod archived;
 pub(crate) mod budget;
@@ -149,6 +153,7 @@ impl State {
     /// The id under which this cluster knows a worker. A restored cluster trusts no worker of the
     /// old one, so each gets a new id. The lower half of the id is unchanged.
     pub fn scoped_worker_id(&self, worker: WorkerId) -> WorkerId {
+        // XOR is its own inverse, so the same call also recovers the worker's own id.
         WorkerId(worker.0 ^ (self.cluster.0 >> 64 << 64))
     }
 
@@ -334,6 +339,7 @@ impl RunTable {
             let Some(run) = self.pending_drop.last_mut() else {
                 return;
             };
+            // Rows are left, so this run has used up the entry's share of the work.
             if run.drop_rows(ROWS_DROPPED_PER_ENTRY) {
                 return;
             }

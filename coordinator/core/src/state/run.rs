@@ -1,4 +1,8 @@
 //! The row of a run: its status, its graph, and its columns of nodes, frames and trials.
+//!
+//! Nodes, frames (instances of a section) and groups (started composites) refer to each other by
+//! their row in these columns. The *agenda* is the run's stack of pending work, which `rules`
+//! processes a bounded amount at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -402,6 +406,7 @@ impl RunRow {
 
     /// Drops this many rows of each column; false once all are empty.
     pub fn drop_rows(&mut self, rows: usize) -> bool {
+        // `|` rather than `||`, so that every column shrinks on each call.
         self.nodes.drop_rows(rows)
             | self.frames.drop_rows(rows)
             | self.trials.drop_rows(rows)
@@ -413,6 +418,7 @@ impl RunRow {
     pub fn serving_key(&self) -> u32 {
         let deployment = self.context.fields.deployment.as_ref();
         let is_backfill = deployment.is_some_and(|deployment| deployment.backfill.is_some());
+        // The top bit sorts a backfill after every other run, whatever their lease counts.
         self.leases | (u32::from(is_backfill) << 31)
     }
 

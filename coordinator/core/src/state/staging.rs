@@ -1,4 +1,8 @@
 //! Staged payloads of submissions: chunks as they arrive, and graphs validated incrementally.
+//!
+//! A payload that is too large for one log entry is *staged*: it arrives in chunks over several
+//! entries, and a later command names it by its digest. This is unrelated to the staging of input
+//! files on a worker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,6 +97,7 @@ impl Staging {
             if offset > 0 {
                 return Err(ChunkError::Gap);
             }
+            // The first chunk reserves room for all the encoded bytes.
             let needed = encoded_footprint(total);
             room = room
                 .checked_sub(needed)
@@ -112,6 +117,7 @@ impl Staging {
             return Err(ChunkError::Gap);
         }
 
+        // Skip the part that overlaps earlier chunks.
         bytes.drain(..(blob.received - offset) as usize);
         let added = blob.add(bytes, level, room);
         if added.is_err() {
@@ -269,6 +275,8 @@ impl StagedPayload {
             Err(error) => self.reject(&error),
         }
 
+        // The graph is invalid. Its chunks are accepted but not kept, and the command that names it
+        // gets the reason.
         if self.phase != StagingPhase::Receiving {
             return Ok(());
         }
@@ -290,6 +298,7 @@ impl StagedPayload {
             return units;
         };
         match self.with_assembler(|assembler| assembler.advance(units)) {
+            // No units are left, so there may be more to check in the next turn.
             Ok(0) => self.phase = StagingPhase::Validating { done: done + units },
             Ok(remaining) => {
                 self.phase = StagingPhase::Complete;

@@ -1,4 +1,7 @@
 //! Timers in log time, ordered by deadline: backoffs and time limits.
+//!
+//! Log time is elapsed time as the Raft log records it, so every replica fires a timer in the same
+//! entry. A timer is identified by its row, which is reused once it fires or is removed.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,8 @@
 //! The row of a worker: identity, capacity, and its leases in order.
+//!
+//! A *charged* lease occupies CPUs and other resources. A *prefetched* lease is granted beyond the
+//! worker's capacity and queues there, so that short trials follow each other without a round trip.
+//! The leases form a doubly linked list whose links are fences (lease numbers), charged ones first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -237,6 +241,7 @@ impl WorkerRow {
                 return;
             };
             let class = &classes[row.class.0 as usize];
+            // A smaller lease must not overtake: the charged leases stay a prefix of the list.
             if class.free_slots(self) == 0 {
                 return;
             }

@@ -1,4 +1,9 @@
 //! Primitives of a snapshot: numbers, texts, views and tables, packed into checksummed chunks.
+//!
+//! A snapshot is one stream of bytes without field tags, so `unpack` must read exactly what `pack`
+//! wrote, in order. A value may span chunks. Long texts and the nodes of *views* (persistent trees
+//! of named values) are written once and then referred to by number, so they stay shared after a
+//! restore.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -87,6 +92,7 @@ impl<'a> Writer<'a> {
     }
 
     pub fn signed_varint(&mut self, number: i64) {
+        // Zigzag encoding, which keeps small negative numbers short.
         self.varint(((number << 1) ^ (number >> 63)) as u64);
     }
 
@@ -98,6 +104,7 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Writes the length plus one and the bytes, or 0 and the id of a text written before.
     pub fn text(&mut self, text: &str) {
         if text.len() < SHARED_TEXT_BYTES_MIN {
             self.varint(text.len() as u64 + 1);
@@ -247,6 +254,7 @@ impl<'a> Reader<'a> {
 
     fn read_exact(&mut self, length: u64) -> Result<Vec<u8>, RestoreError> {
         let mut remaining = length as usize;
+        // No preallocation: a corrupt length must not decide how much memory is reserved.
         let mut bytes = Vec::new();
         while remaining > 0 {
             if self.position == self.chunk.len() {
@@ -291,6 +299,7 @@ impl<'a> Reader<'a> {
     }
 }
 
+/// A tag comes first: 0 for an empty view, 1 for a new tree node, and `id + 2` for a known one.
 impl Pack for ValueView {
     fn pack(&self, writer: &mut Writer<'_>) {
         let (Some(identity), Some((name, rank, value, left, right))) =
@@ -309,6 +318,7 @@ impl Pack for ValueView {
         writer.text(value.raw_json());
         left.pack(writer);
         right.pack(writer);
+        // Numbered after its children, which is the order in which the reader builds them.
         let next = writer.views.len() as u32;
         writer.views.insert(identity, next);
     }

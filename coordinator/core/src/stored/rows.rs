@@ -1,4 +1,7 @@
 //! Stored forms of the state's rows in snapshots.
+//!
+//! The order of the fields and the numbers of the variants here are the file format, so do not sort
+//! or renumber them. The macros are explained in `basic_types`.
 
 use std::sync::Arc;
 

@@ -105,6 +105,7 @@ impl State {
         let mut reader = Reader::new(&mut next);
         let mut state = State::unpack(&mut reader)?;
         reader.finish()?;
+        // Rebuilding the indexes looks classes up by number, and would panic on a bad one.
         if !state.has_valid_classes() {
             return Err(RestoreError::Malformed(
                 "a reference to an undefined scheduling class",
@@ -186,6 +187,7 @@ impl Pack for State {
         self.last_run.pack(writer);
         self.ready_sequence.pack(writer);
         self.namespaces.pack(writer);
+        // Graphs come before the runs, which share them and refer to them by digest.
         pack_graphs(self, writer);
         self.runs.slots.pack(writer);
         self.runs.free.pack(writer);
@@ -264,7 +266,7 @@ fn pack_graphs(state: &State, writer: &mut Writer<'_>) {
 
 fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
     let count = reader.varint()?;
-    // Every run has a graph.
+    // Every run has a graph, so this detects old runs before trying to decode their rows.
     if count > 0 && u32::from(reader.version()) == RETIRED_LEVEL {
         return Err(RestoreError::RetiredRuns);
     }
@@ -277,6 +279,7 @@ fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
         let actual = decoded.digest;
         let mut graph = SharedGraph::new(DecodedGraph { digest, ..decoded });
         graph.generated_bytes = generated_bytes;
+        // With generated sections, the digest is no longer the hash of the graph's encoding.
         if !graph.is_extended() && actual != digest {
             return Err(RestoreError::Malformed(
                 "a graph that does not match its hash",

@@ -1,4 +1,7 @@
 //! Copies artifacts from any [`RunService`] to this machine.
+//!
+//! The whole listing is checked against the destination before the first file is written. It is
+//! untrusted, so no entry may lead outside the destination, or into its `.git` or `.dagmar`.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -130,6 +133,8 @@ fn replace_dangling_links(
         };
 
         let target = tree::through_link(path, path, target);
+        // The entries are sorted. If the target or a file below it is downloaded too, the link
+        // works.
         let next = entries.get(entries.partition_point(|entry| *entry.path < *target));
         if next.is_some_and(|next| next.path.starts_with(&target)) {
             continue;
@@ -162,6 +167,8 @@ fn write(
     let mut target = Destination::new(into, overwrite);
     entries.retain(|entry| plan_entry(entry, &mut target, &mut report));
     target.check()?;
+    // Files without stored content are normally just counted, but if there are no others, the
+    // download has failed.
     if report.files + report.unchanged == 0
         && let Some(reason) = report.skip_reason.take()
     {
@@ -246,6 +253,7 @@ fn blob_size(entry: &Entry) -> u64 {
     }
 }
 
+/// How many of the first entries fit into one batch. The entries must be sorted by blob.
 fn batch_length(entries: &[Entry]) -> usize {
     let mut length = 0;
     let mut bytes = 0_u64;

@@ -1,4 +1,8 @@
 //! Pages of a listing. All pages together read each tree once, and hold only a part of it in memory.
+//!
+//! Entries arrive sorted by path. Unless the listing is recursive, those below one subdirectory are
+//! summed up in one row: listing `out` turns `out/a/1` and `out/a/2` into the row `out/a` with two
+//! files.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,7 @@
 //! The data of runs, as users get it: listings, contents, downloads and lineage.
+//!
+//! These are the operations behind `dagmar catalog`. A request selects a run, optionally a step,
+//! and a path in the virtual directory that the `namespace` module builds from their outputs.
 
 pub mod download;
 pub mod lineage;
@@ -74,6 +77,7 @@ pub(crate) fn find<B: RunBackend>(
     let selection = Selection::parse(selector)?;
     let mut namespace = selection.load(runs, &selection.path)?;
     let mut path = selection.path.clone();
+    // The name of a file parameter is short for its file: `data` for `data/input.csv`.
     if let Some(file) = namespace.file_parameters.get(&path) {
         path.clone_from(file);
     }
@@ -86,6 +90,8 @@ pub(crate) fn find<B: RunBackend>(
         match &entry.kind {
             EntryKind::Link(target) if path.starts_with(&entry.path) => {
                 path = tree::through_link(&path, &entry.path, target);
+                // Only the data around the requested path was loaded, but a link can point
+                // elsewhere.
                 if links == 0 {
                     namespace = selection.load(runs, Path::new(""))?;
                 }
@@ -134,6 +140,7 @@ pub(crate) fn read<B: RunBackend>(
     let to_error = move |error| Error::storage("read", &path, &error);
     let mut file = ContentReader::new(&runs.0).open(&content)?;
     file.seek(SeekFrom::Start(start)).map_err(&to_error)?;
+    // The first message describes the artifact, so it is sent even if there are no bytes.
     let mut rest = file.take(length);
     let mut artifact = Some(artifact);
     Ok(Box::new(std::iter::from_fn(move || {
@@ -239,6 +246,7 @@ fn similar_path(
         return Ok(None);
     }
 
+    // Allow one typo, and one more for every four bytes of the file name.
     let distance_max = 1 + path.file_name().unwrap_or_default().len() / 4;
     let mut best: Option<(usize, PathBuf)> = None;
     let mut consider = |candidate: &Path| {

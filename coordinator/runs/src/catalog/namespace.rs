@@ -3,6 +3,9 @@
 //! Artifacts are at their own paths, overlaid as a later step would see them. Data in parameters
 //! lies beneath them: a directory or an object at the parameter's name, a file in a directory of
 //! that name, and the elements of a list at their indices.
+//!
+//! A *layer* is one file or tree at its path; later layers hide earlier ones. This namespace of
+//! paths is unrelated to the namespaces that teams own in a cluster.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -83,6 +86,7 @@ impl Namespace {
         steps.extend(steps_with_data(run_log, step)?);
         steps.sort_by(|a, b| a.place.order.cmp(&b.place.order));
 
+        // Apply the outputs in order of precedence, so that the last writer of a parameter wins.
         let mut artifacts = Vec::new();
         let mut parameters = BTreeMap::<_, Parameter>::new();
         for StepData { place, mut outputs } in steps {
@@ -111,6 +115,7 @@ impl Namespace {
             }
         }
 
+        // Artifacts come last, so that they hide parameter data at the same path.
         namespace.layers.extend(artifacts);
         namespace.remove_repeated_trees();
         Ok(namespace)
@@ -198,6 +203,7 @@ impl Parameter {
             &place.order
         };
 
+        // The items of one map each add a value. Any other writer replaces the whole parameter.
         if self.writer != shared || self.is_from_items != is_item {
             *self = Parameter {
                 writer: shared.to_vec(),
@@ -429,6 +435,7 @@ fn for_each_reference(
     let mut positions = Vec::new();
     let mut visited_end = 0;
     for (token, range) in json_scan::tokens(json) {
+        // Skip the tokens inside the reference that was just visited.
         if range.start < visited_end {
             continue;
         }
@@ -463,7 +470,7 @@ fn for_each_reference(
 
 /// None if the place is not a valid path.
 fn place_of(root: &Path, positions: &[Position<'_>]) -> Option<PathBuf> {
-    // A byte takes up to six as an escape.
+    // A JSON escape such as `\u0001` takes six bytes for one byte of the key.
     const KEY_BYTES_MAX: usize = 6 * TREE_PATH_BYTES_MAX;
 
     let mut place = root.to_owned();

@@ -52,7 +52,8 @@ pub(super) fn of_step<B: RunBackend>(
     run: &RunId,
     step: &str,
 ) -> Result<Option<Vec<ShownFile>>, Error> {
-    // The explanation of an ended run takes a pass over its run log.
+    // Only a running run can wait for an approval. Check that first, because `explain` scans the
+    // whole run log of an ended run.
     if runs.summary(run)?.status != RunStatus::Running {
         return Ok(None);
     }
@@ -107,6 +108,7 @@ fn add_files(
         }
     }
 
+    // Restore the order of the patterns. `remove` lists a file once, even if several match it.
     prompt.files = lists
         .into_iter()
         .flatten()

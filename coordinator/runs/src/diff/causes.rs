@@ -2,6 +2,10 @@
 //!
 //! The traces of a step show which of the differences between two runs it has seen. Without them,
 //! every difference that can reach the step is a candidate.
+//!
+//! Each cause has a relevance: `Input` if the step is known to depend on it, `Candidate` if it may,
+//! and `Unrelated` otherwise. Arrays of two hold the left and the right run, the *sides*. The *key*
+//! of a trace has hashes of what the step was given: its definition, values, variables and secrets.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -80,6 +84,7 @@ pub(super) fn explain(
         untraced_steps,
         ..
     } = search;
+    // The sort is stable, so causes of equal relevance stay in the order in which they were added.
     all.sort_by_key(|cause| cause.relevance);
     let omitted_causes = (omitted + all.len().saturating_sub(ITEMS_MAX)) as u64;
     all.truncate(ITEMS_MAX);
@@ -138,6 +143,7 @@ impl CauseList {
             return None;
         }
 
+        // Each relevance has its own limit, so that unrelated differences cannot crowd out a cause.
         let count = self.counts.entry(relevance).or_default();
         if *count == ITEMS_MAX {
             self.omitted += 1;
@@ -282,6 +288,7 @@ struct KnownCauses {
 }
 
 impl<'a> Search<'a> {
+    /// Adds the causes for the step at `index` of `pairs`, unless it has been examined already.
     fn step(&mut self, index: usize) -> Result<(), Error> {
         if self.examined.len() == EXAMINED_STEPS_MAX || !self.examined.insert(index) {
             return Ok(());
@@ -417,6 +424,8 @@ impl<'a> Search<'a> {
         let before = self.causes.explanations;
         let keys = step.traces.map(|trace| &trace.key);
         let parts: BTreeSet<&KeyPart> = keys[0].differences(keys[1]).collect();
+        // A step that is given all parameters may ignore most of them, so its parameters are listed
+        // after its files instead of before.
         let sees_all = keys
             .iter()
             .all(|key| key.parts.contains_key(&KeyPart::ValueNames));
@@ -508,6 +517,8 @@ impl<'a> Search<'a> {
                 .note(candidate, CauseKind::Network, &addresses, sentence);
         }
 
+        // A policy, such as a timeout, can decide whether a step succeeds, but not what it
+        // computes.
         if step.steps[0].status != step.steps[1].status {
             self.definitions_of(candidate, DefinitionChange::is_policy);
         }
@@ -557,6 +568,7 @@ impl<'a> Search<'a> {
             let Some(steps) = self.executions(index) else {
                 continue;
             };
+            // Examine one item of each map, so that a large map does not use up the limit.
             if seen.len() == EXAMINED_STEPS_MAX || !seen.insert(wildcard_path(pair.0)) {
                 continue;
             }
@@ -610,6 +622,7 @@ impl<'a> Search<'a> {
             .filter(|change| change.step.is_empty() || is_inside(&path, &change.step))
             .filter(|change| is_selected(change))
             .collect();
+        // Innermost first: the step, then the composites around it, then the pipeline.
         changes.sort_by_key(|change| std::cmp::Reverse(change.step.len()));
         for change in changes {
             self.definition(blame, change);
@@ -782,6 +795,7 @@ impl<'a> Search<'a> {
         if values[0].map(data::identity) == values[1].map(data::identity) {
             return Ok(());
         }
+        // For stored files and directories, name the files that differ instead of the whole value.
         let entries = match values.map(|value| DataRef::from_value(value?)) {
             [Some(left), Some(right)] => [self.entries(left)?, self.entries(right)?],
             _ => [None, None],
@@ -866,6 +880,8 @@ impl<'a> Search<'a> {
                 && !self.results.written.contains(&TracedPath::new(path))
                 && !outputs.iter().any(is_output)
         });
+        // Likely causes first: files that the step has read, and edits before additions and
+        // removals.
         changes.sort_by_key(|(path, entries)| {
             let is_read = reads.is_some_and(|reads| reads.contains(&TracedPath::new(path)));
             (!is_read, entries.contains(&None))
@@ -989,6 +1005,7 @@ impl<'a> Search<'a> {
                     _ => None,
                 };
             }
+            // A file with a harmless name can still contain a key, which a diff would reveal.
             is_credential = texts
                 .iter()
                 .flatten()
@@ -1023,6 +1040,7 @@ impl<'a> Search<'a> {
         step: &Traced<'_>,
         mut changes: Vec<FileChange>,
     ) -> Result<(), Error> {
+        // Credential files have salted hashes. With different salts, even equal files would differ.
         if step.traces[0].key.salt != step.traces[1].key.salt {
             changes.retain(|change| {
                 !change
@@ -1068,6 +1086,8 @@ impl<'a> Search<'a> {
             self.file(blame, kind, &change.path.to_string(), change, &read)?;
         }
 
+        // A file came from neither a snapshot nor a traced step, so an untraced step may have
+        // written it.
         if has_unknown_origin {
             self.untraced_predecessors(step.index)?;
         }
@@ -1122,7 +1142,9 @@ impl<'a> Search<'a> {
         unattributed.retain(|name| !versions.contains_key(*name));
         let is_used = |name: &str| step.reads.iter().any(|reads| reads.uses_package(name));
 
-        // A module need not be named like its package.
+        // A module need not be named like its package (`sklearn` is in `scikit-learn`). If such a
+        // module has changed, suspect the changed packages that appear unused. If there is only
+        // one, it is taken to be the cause.
         let others = match versions.keys().filter(|name| !is_used(name)).count() {
             _ if unattributed.is_empty() => Relevance::Unrelated,
             1 => Relevance::Input,

@@ -62,6 +62,7 @@ fn compare(
         CauseKind::ProjectFile
     };
 
+    // Show not even the hash of a credential file, which would help to guess its content.
     let values = if is_credential {
         [None, None]
     } else {

@@ -117,6 +117,7 @@ fn state_of(observed: &Observation) -> FileState {
 /// The paths outside Python packages that differ, sorted.
 pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
     let mut changes = BTreeMap::new();
+    // Directories that both have listed: find the names that only one side saw.
     for (path, left) in &sides[0].listings {
         let Some(right) = sides[1].listings.get(path) else {
             continue;
@@ -133,6 +134,7 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
         }
     }
 
+    // Paths whose state both sides know.
     for path in sides.iter().flat_map(|side| side.states.keys()) {
         let [Some(left), Some(right)] = sides.map(|side| side.state(path)) else {
             continue;

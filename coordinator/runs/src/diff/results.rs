@@ -1,4 +1,6 @@
-//! The steps whose results differ: their records, and the files that their traces show them write.
+//! The first phase of `dagmar diff`: finds the steps whose results differ between two runs. A
+//! result is what the step's record says, plus the project files that it wrote according to its
+//! trace. The `causes` module then explains the first difference.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -46,6 +48,7 @@ pub(super) fn compare(
     let credentials = CredentialPaths::of(graphs);
     for (index, pair) in pairs.iter().enumerate() {
         let mut differences = result_differences(graphs, *pair, &lister)?;
+        // The list is full, so only count the step, without loading its traces.
         if results.steps.len() == max_steps {
             results.omitted_steps += u64::from(!differences.is_empty());
             continue;
@@ -104,6 +107,7 @@ impl Results {
                 .filter(|path| path.is_in_project())
                 .map(|path| (*path).clone()),
         );
+        // The hashes of credential files are salted, and comparable only under the same salt.
         let has_same_salt = step.traces[0].key.salt == step.traces[1].key.salt;
         let mut changed = Vec::new();
         for path in paths {
@@ -136,6 +140,7 @@ impl Results {
                 }
             } else {
                 named += 1;
+                // A file that the step also stored as an artifact is listed already.
                 let as_artifact = format!("file {}", display_path(own));
                 if differences.iter().all(|listed| listed.name != as_artifact) {
                     let is_credential = credentials.contains(path.as_path());

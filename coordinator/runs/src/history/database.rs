@@ -1,4 +1,7 @@
 //! The SQLite file of an index. It is a cache, so a corrupt or foreign one is simply emptied.
+//!
+//! A query that meets corruption only sets a flag and fails. `repair` then empties the file, and
+//! the owner of the index fills it again from the archives.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -58,7 +61,8 @@ impl From<Error> for DatabaseError {
 
 impl Database {
     pub fn open(path: &Path, sharing: Sharing, schema: String) -> Result<Database, Error> {
-        // Closing any descriptor of an existing file would release SQLite's locks on it.
+        // Create the file here, to make it private. Never open an existing one: closing any
+        // descriptor of a file releases the POSIX locks that SQLite holds on it in this process.
         let created = File::options()
             .write(true)
             .create_new(true)
@@ -101,6 +105,8 @@ impl Database {
             is_corrupt,
         };
         let prepared = database.checked(database.prepare(&mut database.writer()));
+        // If `prepare` found corruption, the repair has prepared the file again, and the error is
+        // moot.
         if !database.repair()? {
             prepared?;
         }
@@ -112,6 +118,7 @@ impl Database {
         writer.execute_batch("PRAGMA secure_delete = ON; PRAGMA synchronous = NORMAL")?;
         if self.sharing == Sharing::Threads {
             writer.pragma_update(None, "journal_mode", "WAL")?;
+            // SQLite reads a negative size as KiB instead of pages.
             writer.pragma_update(None, "cache_size", -WRITER_CACHE_KIB)?;
             // Few checkpoints, since each one syncs.
             writer.pragma_update(None, "wal_autocheckpoint", 16_000)?;
@@ -123,6 +130,7 @@ impl Database {
         }
 
         let transaction = writer.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        // Check again under the write lock: another process may have just created the schema.
         match schema_version(&transaction)? {
             SCHEMA_VERSION => {}
             0 => {
@@ -231,7 +239,7 @@ impl Database {
     }
 
     fn writer(&self) -> MutexGuard<'_, Connection> {
-        // A panic rolls its transaction back.
+        // A panic rolls its transaction back, so the connection in a poisoned lock is still usable.
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,4 +1,7 @@
 //! The history of a project: a directory for each archive, and an index file.
+//!
+//! The directories `runs/RUN/GENERATION/` are the source of truth. The SQLite index only speeds up
+//! listings, and is reconciled with the names in `runs/` before each one.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
@@ -93,7 +96,8 @@ impl ArchiveDirectory {
 
     /// Makes an index agree with the directories, which a crash or a user may have changed.
     fn reconcile(&self, index: &RunIndex) -> Result<IndexedHistory, Error> {
-        // In this order, a run that is archived meanwhile is not taken for a deleted one.
+        // Read the index before the directory. Otherwise a run that is archived in between would
+        // appear only in the index, and be taken for a deleted one.
         let indexed = index.ids()?;
         let directories = fs::read_dir(self.runs_dir())
             .into_iter()

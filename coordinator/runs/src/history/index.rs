@@ -1,4 +1,8 @@
 //! The index of finished runs: the newest generation of each, in SQLite.
+//!
+//! It answers listings and id lookups without opening archives, in projects and on clusters. A scan
+//! narrows the rows down with one SQL index, and applies the full filter to the decoded rows. Pages
+//! continue from the `SortKey` of the last row examined (keyset pagination).
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -199,6 +203,7 @@ impl RunIndex {
     ) -> impl Iterator<Item = Result<RunSummary, Error>> + use<> {
         const PAGE_RUNS: usize = 1_000;
         let index = self.clone();
+        // `Some(None)` asks for the first page, and `None` means that the last one has been read.
         let mut next = Some(None);
         let pages = std::iter::from_fn(move || {
             let before: Option<SortKey> = next.take()?;
@@ -282,6 +287,8 @@ impl RunIndex {
         };
         self.database.read(|connection| {
             for IndexRange { source, from, to } in retried.into_iter().chain([rest]) {
+                // `:key` and `:status` are selected only so that every variant of the statement has
+                // both parameters. Binding an unknown one is an error.
                 let mut statement = connection.prepare_cached(&format!(
                     "SELECT data, :key, :status FROM runs INDEXED BY {source}
                      AND submitted BETWEEN :from AND :to ORDER BY submitted DESC, id DESC"
@@ -293,6 +300,7 @@ impl RunIndex {
                 )?;
                 while let Some(row) = rows.next()? {
                     let run = indexed_run(row)?;
+                    // Runs can share a submission time, so the range may overlap the previous page.
                     let is_new = before.is_none_or(|before| SortKey::of(&run.summary) < *before);
                     if is_new && visit(run).is_break() {
                         return Ok(());
@@ -374,6 +382,8 @@ impl RunIndex {
 pub(super) fn put(connection: &Connection, run: &IndexedRun) -> DatabaseResult<()> {
     let id = run.summary.run_id.as_str();
     let data = seal(run);
+    // An unchanged row stays. A changed one is inserted with a new, higher `number`, so that a
+    // concurrent `all_ids` still reaches it.
     execute(
         connection,
         "DELETE FROM runs WHERE id = ? AND data != ?",

@@ -265,6 +265,7 @@ fn read_table<T: for<'a> bincode::BorrowDecode<'a, ()>>(
 ) -> Result<(T, Vec<u8>), Error> {
     let truncated = || Error::new(Code::Damaged, format!("{name} is truncated or corrupt"));
     let table_end = bytes.checked_sub(LENGTH_BYTES).ok_or_else(truncated)?;
+    // Each read may be a request to an object store, so try to get the table and its length in one.
     let mut tail = read(bytes.saturating_sub(TAIL_BYTES)..bytes)?;
     let length = u64::from_le_bytes(*tail.last_chunk().ok_or_else(truncated)?);
     let start = table_end.checked_sub(length).ok_or_else(truncated)?;
@@ -329,6 +330,7 @@ impl PackedArchive {
         for (name, length) in &self.listing {
             let end = start.saturating_add(*length);
             if name == file && end <= self.bytes {
+                // A file near the end has already been read together with the listing.
                 return match start.checked_sub(tail_start) {
                     Some(offset) => Ok(self.tail[offset as usize..][..*length as usize].to_vec()),
                     None => (self.read)(start..end),

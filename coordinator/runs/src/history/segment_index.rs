@@ -1,5 +1,10 @@
 //! The index of a history that is stored in segments. Its contents depend only on which segments it
 //! has, not on the order in which they came and went.
+//!
+//! A segment is an immutable object in a cluster's store, with the archives, step output and
+//! removals (tombstones) of many runs. The table `entries` mirrors their tables of contents;
+//! `runs`, `lacking_output` and `removals` are derived from it. The *position* counts the committed
+//! changes to the history, and a *fence* is the number that identifies the lease of one attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
@@ -50,6 +55,7 @@ const SCHEMA: &str = "
     CREATE TABLE position (value INTEGER NOT NULL);
 ";
 
+// The values of `entries.kind`. Some SQL in this file has 0 and 3 as literals.
 const ARCHIVE: u8 = 0;
 const OUTPUT: u8 = 1;
 const OUTPUT_COMPLETE: u8 = 2;
@@ -190,6 +196,8 @@ impl SegmentIndex {
             self.runs.database.sort_on_own_disk(connection)?;
             let mut revisited: Vec<_> =
                 query(connection, "SELECT name, bytes FROM segments", [], segment)?;
+            // First pass, without SQL indexes: insert all entries, as if no run had been retried or
+            // removed.
             let indexes = drop_indexes(connection)?;
             for contents in segments.chunks(chunk).flat_map(&mut fetch) {
                 let (segment, entries) = contents?;
@@ -205,6 +213,8 @@ impl SegmentIndex {
             }
 
             create_indexes(connection, &indexes)?;
+            // Second pass: apply the entries that depend on others of their run, which needs the
+            // indexes.
             for contents in revisited.chunks(chunk).flat_map(&mut fetch) {
                 let (_, entries) = contents?;
                 for entry in entries.iter().filter(|entry| !is_plain(entry)) {
@@ -214,7 +224,7 @@ impl SegmentIndex {
             Ok(())
         })?;
 
-        // The log is now as large as the index.
+        // The write-ahead log is now as large as the index, so give its space back.
         self.runs.database.truncate_log()
     }
 
@@ -289,6 +299,9 @@ impl SegmentIndex {
                     .then_some((RunStatus::Cancelled, WallTime::default())),
             };
 
+            // Find the highest N among the ids `RUN-N`. In ASCII, `:` follows `9`, so the range
+            // covers the suffixes that start with 1 to 9. The limit on the length keeps N within 64
+            // bits.
             let sql = "SELECT ifnull(max(CAST(substr(run, length(?1) + 1) AS INTEGER)), 0)
                 FROM entries WHERE run >= ?1 || '1' AND run < ?1 || ':'
                 AND length(run) - length(?1) < 18
@@ -470,6 +483,7 @@ fn add_segment(
         sql,
         params![segment.name, segment.bytes.cast_signed()],
     )?;
+    // The segment is indexed already, and segments never change.
     if connection.changes() == 0 {
         return Ok(());
     }
@@ -526,6 +540,7 @@ fn apply_entry(connection: &Connection, entry: &HistoryEntry) -> DatabaseResult<
             change("DELETE FROM lacking_output WHERE run = ? AND generation <= ?")?;
             mark_segments()
         }
+        // Segments arrive in any order, so a removal can precede the entries that it covers.
         _ if known.removes(generation) => mark_segments(),
         EntryKind::Archive { run, lacks_output } => {
             if known.generations(ARCHIVE).all(|other| other <= generation) {

@@ -1,4 +1,8 @@
 //! What an attempt was given, for the row of its metrics: its `with`, and the items around it.
+//!
+//! These values label the rows of metrics and item tables, such as `lr = 0.1` for one item of a
+//! sweep. They are only for display: a large value becomes its size, and an expression that needs
+//! Python becomes `<computed>`.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
@@ -138,6 +142,7 @@ fn display(value: &Value, lookup: Lookup<'_>) -> String {
         (parsed_bytes.get() <= PARSED_BYTES_MAX).then_some(value)
     };
 
+    // Only values with a `dagmar_` marker need rewriting, so the others are not parsed.
     let json = if text.len() <= PARSED_BYTES_MAX && text.contains("\"dagmar_") {
         view(with_names(value).to_json(), &lookup).to_string()
     } else {
@@ -184,7 +189,7 @@ fn view(json: Json, lookup: Lookup<'_>) -> Json {
 /// The value of an expression that only selects parts of other values. Any other needs Python.
 fn evaluate(operation: &str, operands: Json, lookup: Lookup<'_>) -> Option<Json> {
     match (operation, operands.as_array()?.as_slice()) {
-        // Without a lookup in turn, since an expression can name itself.
+        // Look up only one level: a parameter that names itself would recurse forever.
         ("parameter", [Json::String(name)]) => {
             Some(view(with_names(&lookup(name)?).to_json(), &|_| None))
         }

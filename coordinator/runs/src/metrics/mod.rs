@@ -120,7 +120,8 @@ fn send_rows(
     let mut filter = StepFilter::new(path.map(str::to_owned), attempt);
     for entry in entries {
         unfold::<Error>(entry?, &mut |entry| {
-            // The filter only checks that the step exists, since it would drop other attempts.
+            // Use the filter only to learn whether the step exists. Its output would lack the other
+            // attempts, so `visit` gets the original entry.
             if path.is_some() {
                 filter.apply(entry.clone(), &mut |_| Ok::<(), Error>(()))?;
             }
@@ -188,6 +189,7 @@ fn read_row(
 
             series.push(value, request.max_points);
             bytes += ENTRY_BYTES + value.json.len();
+            // Without downsampling, a series can be any length, so send it in parts.
             if request.max_points == 0 && bytes >= PAGE_BYTES {
                 let metrics = all
                     .iter_mut()

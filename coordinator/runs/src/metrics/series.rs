@@ -1,4 +1,8 @@
 //! The values of one metric, downsampled as they arrive.
+//!
+//! The series is cut into intervals of equal length, each of which keeps only its minimum, its
+//! maximum and its first non-finite value. The length doubles until few enough points are left.
+//! Unlike taking every n-th point, this keeps a spike or a NaN in a loss curve visible.
 
 use dagmar_common::step_metrics::{self, MetricValue};
 use dagmar_proto::convert::timestamp;

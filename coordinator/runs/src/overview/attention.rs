@@ -59,6 +59,7 @@ impl<B: RunBackend> Overview<B> {
                 .collect::<Vec<_>>()
         };
 
+        // The index still lists a run as failed while its retry is running.
         let retried: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
         let mut failed = self.index()?.open_failures(now.minus(FAILURE_PERIOD))?;
         failed.retain(|run| !retried.contains(&run.run_id));
@@ -70,6 +71,8 @@ impl<B: RunBackend> Overview<B> {
         });
 
         let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
+        // Put back only the entries that this call uses, so that the cache cannot grow without
+        // bound.
         let mut known = std::mem::take(&mut facts.failures);
         add(&mut response, failed, |run| {
             let key = generation(&run);

@@ -70,6 +70,7 @@ impl<B: RunBackend> Overview<B> {
             .filter(|name| !name.is_empty() && name.to_lowercase().contains(&search))
             .collect();
         let total_size = names.len() as u64;
+        // The page token is the last name of the previous page.
         let mut following = names
             .into_iter()
             .filter(|name| **name > *request.page_token);
@@ -87,6 +88,7 @@ impl<B: RunBackend> Overview<B> {
             None
         };
 
+        // Live runs come last, so that a running retry replaces its archived generation.
         for run in live {
             if let Some(runs) = page.get_mut(&run.pipeline) {
                 insert_run(runs, run);

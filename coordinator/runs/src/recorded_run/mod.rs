@@ -248,6 +248,7 @@ pub(crate) fn working_directory(task: &Task) -> PathBuf {
     ))
 }
 
+/// Resolves `.` and `..` without the file system: `a/./b/../c` becomes `a/c`. A leading `..` stays.
 pub(crate) fn without_dots(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for component in path.components() {

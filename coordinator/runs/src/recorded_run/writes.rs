@@ -1,5 +1,8 @@
 //! The files that the steps of a run wrote, as far as its record says: what they `put`, and the
 //! writes in their traces.
+//!
+//! A retry uses this index to tell the run's own files from the user's edits, and to restore the
+//! files of the steps that it keeps.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -165,7 +168,8 @@ impl WriteIndex {
                 continue;
             };
 
-            // A file may have replaced a directory, or the other way round.
+            // One step may have written the file `out`, and another one `out/a`. Both cannot exist,
+            // so the later write wins.
             if let Some((above, other)) = last.last()
                 && path.as_path().starts_with(above.as_path())
                 && other.state != FileState::Directory

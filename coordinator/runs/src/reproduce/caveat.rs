@@ -1,4 +1,8 @@
 //! What a reproduction could not compare or restore.
+//!
+//! A reproduction runs an ended run, the *original*, again on its recorded inputs. Equal outputs
+//! prove little if, for example, a step has read a file that the original left behind. The report
+//! lists such caveats, and the serious ones turn the verdict "same" into "not verified".
 
 use std::fmt;
 
@@ -62,8 +66,8 @@ pub(super) enum Evidence {
 }
 
 impl Caveat {
-    /// Whether results may differ although all compared outputs are equal. Changed inputs do not:
-    /// equal outputs show that they did not matter.
+    /// Whether results may differ although all compared outputs are equal. That is not so for
+    /// changed inputs: equal outputs show that the change did not matter.
     pub fn prevents_verification(&self) -> bool {
         match self {
             Caveat::UnrecordedWrites(_)

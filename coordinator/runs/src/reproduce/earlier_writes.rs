@@ -1,5 +1,10 @@
 //! The snapshot of a retry or a resume has what earlier attempts wrote, next to the user's edits.
 //! Only the times of the files tell them apart.
+//!
+//! For example, a step writes `model.pkl`, the run fails, and the user fixes `train.py` and
+//! retries. Both files are new in the retry's snapshot, but a reproduction must start without
+//! `model.pkl`. So a file that changed while an attempt was running is recorded as written by the
+//! run.
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
@@ -55,6 +60,8 @@ pub(crate) fn record_writes(
             return Ok(());
         }
         for attempt in &step.attempts {
+            // Nobody saw a lost attempt end, so it may have written files after its recorded
+            // period.
             has_all &= attempt.status != AttemptStatus::Lost;
             let start = clock::system(attempt.started_at);
             periods.push(start - FILE_CLOCK_LAG..=start + attempt.duration.as_std() + ROUNDING);

@@ -3,6 +3,9 @@
 //! [`project_files`] and [`outside_files`] restore the files that the original found,
 //! [`replayed_results`] collects what the steps that must not run return instead, and
 //! [`report`](mod@report) compares the two runs afterwards.
+//!
+//! A run *in place* executes in the user's working tree; other runs give each step a *copy* of the
+//! project. A reproduction replaces the working tree with a temporary *fresh directory*.
 
 mod caveat;
 mod earlier_writes;
@@ -71,6 +74,8 @@ pub(crate) fn reproduce(
     let recording = RecordedRun::open(backend, &archive)?;
     let mut reproduction = settings(&original, &code, &recording)?;
 
+    // Files outside the project are shared with the original, so check them before storing
+    // anything.
     let outside = OutsideFiles::of(backend, &recording, Some(&reproduction))?;
     if let Some(outside) = &outside {
         // Changed code may need other inputs.
@@ -89,6 +94,7 @@ pub(crate) fn reproduce(
 
     let mut graph = submission.decode_graph()?;
     remove_tracking(&mut graph, &submission.context);
+    // Steps that must not run again, such as approvals, get their recorded results.
     replayed_results::replay_waits(&mut graph, &reproduction, backend.working_tree().is_none());
     let snapshot = recording.snapshots().get(submission.context.snapshot())?;
     let packages = PackageCheck::new(backend, &recording, snapshot.as_deref());
@@ -205,6 +211,8 @@ fn restore_recorded(
 
     if ran_in_copies {
         code_snapshots::use_recorded(backend, run, context)?;
+        // Copies had nothing but the snapshot. A transferred run began on another machine, where
+        // its steps may have read further files.
         if context.transfer.is_none() {
             return Ok(warnings);
         }

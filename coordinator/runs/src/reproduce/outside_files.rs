@@ -3,6 +3,9 @@
 //!
 //! A trace does not say whether a step named a file by an absolute or a relative path. So an
 //! outside file has two places: its recorded path, and the same position beside the working tree.
+//!
+//! For example, if a run in `/home/a/project` read `/home/a/data.csv`, its reproduction from
+//! `/home/b/project` may open either that path or `/home/b/data.csv`.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::{Path, PathBuf};
@@ -98,6 +101,8 @@ impl<'a> OutsideFiles<'a> {
                 .task_at(&step.node.path)
                 .zip(reproduction)
                 .and_then(|(task, reproduction)| task.replay_mode(reproduction));
+            // A step that is always replayed from its record does not run, so it needs no outside
+            // files.
             if mode.is_none_or(|mode| mode == ReplayMode::IfUnaffected) {
                 let mut shared = Vec::new();
                 if visited.insert(trace.shared_inputs) {

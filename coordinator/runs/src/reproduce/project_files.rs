@@ -1,4 +1,8 @@
 //! The files that steps find when a run starts again: a snapshot, and the inputs that it lacks.
+//!
+//! Reproductions and retries with the recorded code build this listing. It starts from the code
+//! snapshot, undoes what the run itself wrote, and adds the files that traced steps read, such as
+//! data that git ignores. `install` then locates each content and stores the listing.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;
@@ -224,6 +228,7 @@ impl<'a> ProjectFiles<'a> {
         let mut directory = FreshDirectory::default();
         for (path, kind) in self.entries {
             match kind {
+                // Links that leave the project are listed separately from the stored tree.
                 EntryKind::Link(target) if !stays_inside(&path, &target) => {
                     let texts = path.to_str().zip(target.to_str());
                     directory
@@ -290,6 +295,7 @@ impl<'a> ProjectFiles<'a> {
             let is_empty = file.size == 0 && file.hash == Digest::of(b"");
             is_empty || file.blob().is_some_and(|blob| !lost.contains(&blob))
         };
+        // A file that was recorded only by hash may still have a blob, for example after an import.
         let mut by_hash: Vec<Digest> = contents()
             .filter(|file| !is_stored(file))
             .map(|file| file.hash)
@@ -313,6 +319,7 @@ impl<'a> ProjectFiles<'a> {
                 return true;
             }
 
+            // As a last resort, use the file in the working tree if it is unchanged.
             let found = working_tree.and_then(|root| hashes.state(&root.join(path)).ok());
             if let Some((FileState::File { hash, size, .. }, _)) = found
                 && hash == file.hash

@@ -1,4 +1,8 @@
 //! The recorded results that the steps of a reproduction return instead of running.
+//!
+//! Such steps are *replayed*: approvals, for example, and steps with `idempotent: false`. Their
+//! results are stored in one blob, with fingerprints of their inputs, so that the worker can report
+//! when a replayed step would have got other inputs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,6 +39,7 @@ pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction, is_cl
         ReplayMode::Required
     };
 
+    // One task stands in for all waits. It is only replayed, so its command is a placeholder.
     let task = TaskNo(graph.tasks.len() as u32);
     graph.tasks.push(Task {
         function: Function::Process(TaskCommand::Argv(vec!["false".to_owned()])),
@@ -45,6 +50,7 @@ pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction, is_cl
         }),
         ..Task::default()
     });
+    // The new kind of each wait, by its old number. The waits that remain are renumbered.
     let mut kinds = Vec::new();
     for wait in std::mem::take(&mut graph.waits) {
         if is_cluster && wait.approvers().is_restricted() {

@@ -1,6 +1,9 @@
 //! The comparison of a reproduction with its original.
 //!
 //! The verdict is "same" only if every known result is equal, and nothing suggests an unknown one.
+//!
+//! Values, artifacts and written files are compared step by step; `old` is the original, and `new`
+//! the reproduction. Whatever cannot be compared becomes a `Caveat`.
 
 mod inputs;
 
@@ -166,6 +169,8 @@ impl<'a> Comparison<'a> {
                 self.add(path, Caveat::Network(list(&connections)));
             }
 
+            // For a step without outputs, stdout is the only evidence. If it used the network, its
+            // real result may be elsewhere, and equal stdout proves nothing.
             if original.node.status == step.node.status {
                 if has_outputs || connections.is_empty() {
                     printing.insert(path.clone(), has_outputs);
@@ -174,6 +179,7 @@ impl<'a> Comparison<'a> {
                 }
             }
 
+            // Once for each task, not for every item of a map.
             if tasks.insert(wildcard_path(path)) {
                 self.compare_environments(original, step)?;
             }
@@ -367,7 +373,8 @@ impl<'a> Comparison<'a> {
 
         if !status.is_recorded {
             self.add(path, Caveat::NoRecordedResult);
-            // Its state says nothing about the changes.
+            // The step neither ran nor had a result to replay, so a differing state is not an
+            // effect of the changed code.
             if with_changes
                 && let Some((_, outputs)) = self.outputs.iter_mut().find(|(other, _)| other == path)
             {
@@ -376,7 +383,7 @@ impl<'a> Comparison<'a> {
             return Ok(());
         }
         if task.replay.is_some() {
-            // An approval.
+            // This task stands in for an approval, a wait or a child run; see `replay_waits`.
             return Ok(());
         }
 
@@ -498,7 +505,8 @@ impl<'a> Comparison<'a> {
             }
         }
 
-        // Results from other inputs say nothing about the original.
+        // If this machine lacks an input, differing results do not show that the original is
+        // irreproducible. The verdict is then "not verified".
         let lacks_inputs = self
             .caveats
             .keys()

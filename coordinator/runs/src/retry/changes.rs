@@ -128,6 +128,7 @@ pub(crate) fn find(
 
     let tasks = TaskIndex::new(graph);
     review.add_steps(&tasks)?;
+    // `--use-cached` recomputes a result whose blobs or output files are gone.
     if scope == InvalidationScope::NewRun {
         review.add_lost_results(backend)?;
         review.add_reasons(changed_outputs(written, &files, is_in_place));
@@ -232,6 +233,8 @@ impl<'a> StepReview<'a> {
         graph: &Graph,
     ) -> Result<GraphChanges, Error> {
         let parameters = parameters_of(&self.run.record, self.submission);
+        // The callback cannot return an error, so a transient one is kept here and returned
+        // afterwards.
         let outage = OnceCell::new();
         let external = ExternalChanges {
             parameters: changed_parameters(&parameters),
@@ -259,7 +262,8 @@ impl<'a> StepReview<'a> {
         let root = self.run.snapshot_of(step);
         self.add_used_values(step, trace.as_ref());
         if SuccessMark::find(&step.outputs).is_some() {
-            // No file made its result, and a mark applies only to its own run.
+            // A user marked this step as succeeded, so it has no inputs to check. The mark applies
+            // only to its own run: a new run must execute the step.
             if self.scope == InvalidationScope::NewRun {
                 let reason = PlanReason::NotCacheable("was only marked as succeeded".to_owned());
                 self.changed_inputs.insert(step.path.clone(), vec![reason]);
@@ -301,6 +305,8 @@ impl<'a> StepReview<'a> {
             .used_values
             .entry(wildcard_path(&step.path))
             .or_default();
+        // Without a trace, the step may have used any value. So may the earlier attempt whose
+        // checkpoint it continued from.
         used.sees_all |=
             trace.is_none_or(|trace| trace.doubts.contains(&Doubt::RestoredCheckpoint));
         for part in trace.iter().flat_map(|trace| trace.key.parts.keys()) {
@@ -362,6 +368,8 @@ impl<'a> StepReview<'a> {
         edits
     }
 
+    /// A reason to run again if the step's source was edited during the run, so that the snapshot
+    /// may not have the version that ran.
     fn unknown_source(
         &mut self,
         step: &NodeRecord,
@@ -404,6 +412,8 @@ impl<'a> StepReview<'a> {
         let comparison = self.traces.compare(trace, attempt)?;
         let mut reasons: Vec<_> = comparison.changes.iter().map(file_changed).collect();
         let is_new_run = self.scope == InvalidationScope::NewRun;
+        // A doubt is a reason not to trust a trace. A new run is as strict as the cache; a retry
+        // minds only files that changed while the step was running.
         let counts = |doubt: &&Doubt| is_new_run || matches!(doubt, Doubt::ChangedWhileRunning(_));
         let doubts = trace.doubts.iter().filter(counts).take(DOUBTS_MAX);
         reasons.extend(doubts.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
@@ -420,6 +430,8 @@ impl<'a> StepReview<'a> {
                     .insert(wildcard_path(&step.path));
             }
 
+            // What cannot be verified here is left to the worker's cache lookup, which may still
+            // hit.
             let is_unknown = comparison.unknown.is_some() || self.tree.is_none();
             let needs_lookup = task.cache.is_some() && (is_unknown || may_have_expired(step, task));
             if needs_lookup && reasons.is_empty() {

@@ -1,4 +1,8 @@
 //! The checkpoints that a retry discards before it starts any step (decision 0111).
+//!
+//! A checkpoint lets a step continue where an earlier attempt stopped. If the plan says that a step
+//! starts from scratch, its checkpoint must go first, or the worker would restore it. Each step of
+//! a run has one *slot*, whose checkpoint is named by a *marker* in the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +35,8 @@ impl OutdatedCheckpoints {
         if !search.is_complete() {
             search.read(archive.run_log()?.entries)?;
         }
-        // A generation may have ended before it reached an item.
+        // The last generation may have ended before it reached an item that has an older
+        // checkpoint.
         if !search.is_complete() {
             for earlier in archive.earlier_generations()? {
                 search.read(earlier.run_log()?.entries)?;

@@ -37,6 +37,7 @@ pub fn retry(
     let archive = match backend.archive_if_ended(&run)? {
         Some(archive) => archive,
         None if request.selection.named().is_some() => return retry_live_steps(backend, request),
+        // Try the plan before ending a paused run, so that a refused retry leaves it paused.
         None => end_paused(backend, &run, "to be retried", |draft| {
             NextGeneration::plan(backend, draft, request.clone()).map(drop)
         })?,
@@ -45,6 +46,7 @@ pub fn retry(
     let has_callers_pipeline = matches!(request.source, RetrySource::Current(_));
     let mut next = NextGeneration::plan(backend, &archive, request)?;
     let summary = next.describe(Listing::Notable);
+    // This goes by the times of files, so it must come before any file is restored.
     reproduce::record_writes(backend, &archive, &mut next.submission.context)?;
     let mut warnings = Vec::new();
     if next.submission.context.fresh_directory.is_some() {
@@ -57,7 +59,7 @@ pub fn retry(
     } else if let Some(tree) = backend.working_tree() {
         tree.restore(&next.recorded, &mut next.submission, &next.plan.steps)?;
     }
-    // It may hold every trace of the run, and the next generation needs the memory.
+    // The recorded run may hold all of its traces, and the next generation needs the memory.
     drop(next.recorded);
     next.outdated_checkpoints.discard(backend)?;
 
@@ -71,6 +73,7 @@ pub fn retry(
     };
     match backend.start(launch, mode) {
         Ok(started) => {
+            // The run has started already, so a failure here is only a warning.
             if has_callers_pipeline
                 && let Some(tree) = backend.working_tree()
                 && let Err(error) = tree.make_own(&run)
@@ -137,6 +140,7 @@ impl<'a> NextGeneration<'a> {
         check_same_partition(&submission.context, record)?;
         inherit(&mut submission.context, record);
 
+        // Find what has changed, and from that, which steps run again.
         let recorded = RecordedRun::open(backend, archive)?;
         let graph = keep_written_sections(&mut submission, &recorded.graph)?;
 
@@ -151,6 +155,8 @@ impl<'a> NextGeneration<'a> {
         let marks = plan::marked_steps(&graph, mark, &submission)?;
         let planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
         let steps = plan::build(archive, planner)?;
+        // Refuse a plan that repeats a non-idempotent step, does nothing, or cannot restore its
+        // results.
         if !keep_successful && let Some(outdated) = steps.outdated_step() {
             return Err(plan::outdated_error(&submission.run, outdated));
         }
@@ -384,6 +390,7 @@ pub fn end_paused(
     let request = new_request_id()?;
     let reason = format!("ended while paused, {purpose}");
     backend.with_run(run, |access| {
+        // Subscribe before cancelling, so that the end cannot be missed.
         let changes = access.watch(run, WatchDetail::Steps)?;
         access.cancel_without_finalizers(run, request, &Cancellation::automatic(&reason))?;
         // The changes end when the run does.

@@ -1,4 +1,8 @@
 //! Runs the core's planner over an archive, and checks and describes its plan.
+//!
+//! Both `retry` and `--use-cached` use this. The planner does no I/O: it only decides which steps
+//! keep their results. This module feeds it the run log, checks that the blobs of kept results
+//! still exist, and turns the outcome into a response or an error for the user.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -291,6 +295,7 @@ fn find_lost<'r>(
     find_missing: FindMissing<'_>,
 ) -> Result<Vec<&'r StoredResult>, Error> {
     let mut uses = BlobUses::collect(source, |references| follow_results(references, results))?;
+    // Keep only `blobs_max` of them.
     let mut budget = 0..blobs_max;
     uses.retain(|_| budget.next().is_some());
     let missing = uses.unsatisfied(find_missing)?;
@@ -299,7 +304,7 @@ fn find_lost<'r>(
         return Ok(lost);
     }
 
-    // Many steps can return the same directory.
+    // Many steps can return the same directory, so walk each distinct value only once.
     let mut verdicts = HashMap::new();
     for result in results {
         let is_lost = match verdicts.entry((&result.key, result.value.raw_json())) {

@@ -1,5 +1,8 @@
 //! The source of a Python function or a notebook, which is part of its step's definition. What that
 //! source imports or reads is not.
+//!
+//! A retry uses this for steps without a trace. For the function `train.fit`, only the definition
+//! of `fit` in `train.py` is compared, so editing another function does not rerun the step.
 
 use std::path::{Path, PathBuf};
 
@@ -46,6 +49,7 @@ pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSo
         let [Some(old), Some(new)] = snapshots.map(|snapshot| snapshot.resolve_file(&path)) else {
             return true;
         };
+        // If the definition cannot be extracted, any change to the file counts.
         if old.hash != new.hash && read(old).is_none_or(|old| Some(old) != read(new)) {
             return true;
         }

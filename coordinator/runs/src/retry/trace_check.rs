@@ -1,7 +1,8 @@
 //! Compares the traces of an ended run with the files that its steps would see now.
 //!
-//! A run changes the files that its own steps have read. Such differences do not count: earlier
-//! steps provide their files again, and a step is not to blame for what later ones did.
+//! A run changes the files that its own steps have read, and such differences must not rerun a
+//! step. If `train` read `clean.csv` from an earlier step, that step provides the file again. If a
+//! later step overwrote the file, the difference is not the user's edit either.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -166,7 +167,7 @@ impl<'a> TraceCheck<'a> {
             attempt,
         };
 
-        // On a disk, the step's own write has replaced what it read.
+        // Skip a file on disk that the step both read and wrote: the version that it read is gone.
         let is_overwritten = |input: &&Input| {
             self.files.snapshot_for(&input.path).is_none()
                 && !matches!(input.observed, Observation::Listing(_))

@@ -149,6 +149,7 @@ fn unreached_row(
         return Ok(None);
     }
 
+    // The innermost enclosing composite that has a row decides whether the step can still run.
     for frame in frame_paths(path).into_iter().rev() {
         let Some((outer, key)) = frame.rsplit_once('.') else {
             continue;
@@ -162,6 +163,8 @@ fn unreached_row(
 
         let composite = graph.composite(composite);
         let has_ended = row.status.has_ended();
+        // `each[7]` does not exist in a map of five items. A loop's count is final only when it has
+        // ended.
         let is_counted =
             row.frame_count > 0 && (composite.is_map() || (composite.is_loop() && has_ended));
         if is_counted && key.parse().is_ok_and(|index: u32| index >= row.frame_count) {

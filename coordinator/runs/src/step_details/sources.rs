@@ -1,4 +1,8 @@
 //! The recorded files with the code of a task.
+//!
+//! The details of a step show them. For a Python function this is its module. For a command such as
+//! `python train.py`, each word is tried as a path in the code snapshot. A file is left out if the
+//! step may have run another version, or if it looks like a credential.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -135,6 +139,7 @@ fn module_path(
         return found.pop();
     }
 
+    // Several files have the module's name, so take the first on the step's search path.
     let variable = |name: &str| task.environment.env.iter().find(|(key, _)| key == name);
     let search_paths = [PYTHON_PATH_VARIABLE, "PYTHONPATH"]
         .into_iter()

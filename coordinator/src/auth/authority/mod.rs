@@ -1,4 +1,7 @@
 //! The cluster's certificate authority (CA): signs member certificates and issues tokens.
+//!
+//! All coordinators of a cluster have a copy of the same key. The secrets for tokens and signed
+//! URLs are derived from it, so each coordinator can verify what another has issued.
 
 mod names;
 mod tokens;
@@ -260,6 +263,8 @@ fn verify_signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
             format!("invalid certificate signing request: {error}"),
         )
     };
+    // Parsed twice: rcgen verifies the signature, and the second parser yields the key as it was
+    // sent, regardless of the hash that signed the request.
     CertificateSigningRequestParams::from_der(&der.into()).map_err(invalid)?;
     let (_, request) = X509CertificationRequest::from_der(der)
         .map_err(|_| invalid(rcgen::Error::CouldNotParseCertificationRequest))?;

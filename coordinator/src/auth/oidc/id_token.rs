@@ -1,4 +1,7 @@
 //! ID tokens: their verification, and the name and roles that their claims amount to.
+//!
+//! An ID token is a JWT that an identity provider has signed. A *binding* is a rule in the `--sso`
+//! file that grants a role to tokens with certain claims, such as a group.
 
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::Digest;
@@ -175,6 +178,7 @@ impl Claims {
             .iter()
             .filter(|binding| self.satisfies(binding, &provider.groups_claim))
             .collect();
+        // `set` overwrites, so apply the highest roles last.
         matching.sort_by_key(|binding| binding.role);
         let mut grants = Grants::default();
         for Binding {
@@ -223,6 +227,7 @@ fn member_name(claim: &str, suffix: &str) -> String {
     if name.len() + suffix.len() <= NAME_BYTES_MAX {
         return name + suffix;
     }
+    // Add a hash, so that long claims with a common prefix stay distinct when truncated.
     let end = format!("-{:.8}{suffix}", Digest::of(claim.as_bytes()));
     format!("{}{end}", &name[..NAME_BYTES_MAX - end.len()])
 }

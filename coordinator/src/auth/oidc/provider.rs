@@ -121,6 +121,7 @@ impl Provider {
         now: Instant,
     ) -> Result<SsoIdentity, Error> {
         let mut metadata = self.metadata(now).await?;
+        // The provider may have rotated its keys since they were cached.
         if token.find_key(&metadata.keys).is_none() {
             metadata = self.refresh(now).await?;
         }

@@ -1,4 +1,7 @@
 //! The leader's side of the outbox: delivers pending alerts, and proposes their removal.
+//!
+//! The *outbox* is the list of undelivered alerts in the replicated state. An alert is sent first
+//! and removed afterwards, so a change of leader can repeat it but does not lose it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -217,6 +220,7 @@ impl AlertDispatcher {
 
 impl AlertQueue for AlertDispatcher {
     fn on_applied(&mut self, term: Term, alerts: &Alerts) {
+        // Deliveries of an earlier term cancel themselves, so queue all pending alerts again.
         if self.leading_term.swap(term.0, Ordering::Relaxed) != term.0 {
             self.queued = 0;
         }

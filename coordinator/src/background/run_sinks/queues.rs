@@ -95,6 +95,7 @@ impl DeliveryQueues {
 
     fn serve(&self, name: &str, receiver: &Receiver<Delivery>) {
         let mut retries = BTreeMap::<(Instant, u64), Delivery>::new();
+        // The sequence number keeps apart retries that are due at the same instant.
         for sequence in 0.. {
             let received = match retries.first_key_value() {
                 Some(((due, _), _)) => receiver.recv_deadline(*due).ok(),

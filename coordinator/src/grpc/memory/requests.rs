@@ -1,4 +1,8 @@
 //! The gate in front of every decoder: it passes on only complete messages whose memory is reserved.
+//!
+//! A small protobuf message can decode to a far larger value, such as a long list of empty structs.
+//! So each message is buffered and scanned for its *footprint*, an estimate of the memory that it
+//! will take, and that much is reserved before tonic decodes it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -44,7 +48,8 @@ pub(crate) async fn admit_messages(request: Request, next: Next) -> Response {
     });
 
     let response = next.run(request).await;
-    // To a follower that forwards the call, a refusal looks like a broken connection to the leader.
+    // Report the refusal itself. If the call was being forwarded, the response would blame a broken
+    // connection to the leader.
     match refusal.get() {
         Some(error) => to_status(error).into_http(),
         None => response,
@@ -68,6 +73,7 @@ pub(crate) async fn read_body(body: Body, allowance: Allowance) -> Result<Bytes,
     let limit = allowance.message_bytes_max();
     let mut reader = BodyReader::new(body, allowance);
     let mut bytes = Vec::new();
+    // The extra byte distinguishes an oversized body from one that is exactly at the limit.
     match reader.fill(&mut bytes, limit + 1).await {
         Ok(()) if bytes.len() <= limit => Ok(bytes.into()),
         Ok(()) => {
@@ -128,6 +134,7 @@ impl BodyReader {
                 .split_to(self.unread.len().min(length - buffer.len()));
             let needed = buffer.len() + part.len();
             if needed > buffer.capacity() {
+                // Grow by hand, so that the memory is counted before it is allocated.
                 let capacity = (2 * buffer.capacity()).clamp(needed, length);
                 self.count(capacity)?;
                 buffer.reserve_exact(capacity - buffer.len());
@@ -192,7 +199,7 @@ impl Messages {
             return Ok(None);
         };
 
-        // A transcoded request no longer exists as JSON.
+        // If the request came as JSON, transcoding is over, so release the memory for that.
         allowance.release();
         let message = framed.slice(HEADER_BYTES..);
         let footprint = scan(message, move |message| request_type.footprint(message))
@@ -201,6 +208,7 @@ impl Messages {
         allowance.check_footprint(footprint)?;
 
         if !allowance.try_grow_to(footprint) {
+            // While this call waits, the client can keep sending until the stream's window is full.
             if request_type.is_streamed {
                 self.reader.count(framed.len() + STREAM_WINDOW_BYTES)?;
             }

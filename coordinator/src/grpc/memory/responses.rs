@@ -15,7 +15,7 @@ use crate::allowance::Allowance;
 use crate::grpc::handlers::is_grpc;
 use crate::grpc::watchdog::last_frame;
 
-/// A frame, and the next message or the one from which it was encoded.
+/// Each HTTP frame counts twice: its source message or the next one is in memory too.
 const FRAME_COPIES: usize = 2;
 
 /// The middleware that keeps a call's allowance while its handler runs, and then with its response.
@@ -79,7 +79,7 @@ impl HttpBody for CountedBody {
     }
 }
 
-/// The last byte in a send buffer keeps its whole frame in memory.
+/// Ties the allowance to the bytes of an HTTP frame, which can outlive the body in a send buffer.
 struct CountedData {
     data: Bytes,
     _allowance: Allowance,

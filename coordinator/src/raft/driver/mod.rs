@@ -1,4 +1,9 @@
 //! The driver: the one loop that owns a member, feeds it inputs and performs its outputs.
+//!
+//! The [`Member`] is this coordinator's Raft replica and state machine, and does no I/O. Other
+//! threads send it proposals, reads and peer messages through a `DriverHandle`. The driver passes
+//! its outputs on to the disk, peers, workers and waiting clients. Every request goes through this
+//! one thread, so slow work must be handed to another.
 
 mod counters;
 mod instruments;
@@ -344,6 +349,7 @@ impl<L: WorkerTransport> Driver<L> {
 
         self.instruments.on_applied(member, position);
         let role_state = member.role_state();
+        // While a new leader applies older entries, it may see alerts that were delivered since.
         if role_state.role == RaftRole::Leader && role_state.term == position.term {
             alerts.on_applied(role_state.term, member.state().alerts());
         }
@@ -370,6 +376,7 @@ impl<L: WorkerTransport> Driver<L> {
         let roster = self.parts.peers.as_ref().map(|peers| &*peers.roster);
         self.instruments.on_role_changed(role_state, roster);
         if role_state.role != RaftRole::Leader {
+            // Only the leader serves workers. Closing their streams makes them look for it.
             self.parts.transport.close_all();
             self.parts.alerts.on_leadership_lost();
         }

@@ -76,6 +76,7 @@ fn write_chunks(
     meta: SnapshotMeta,
     mut store: Box<dyn SnapshotStore>,
 ) -> Result<SavedSnapshot, StoreError> {
+    // `None` marks the end, to tell a complete snapshot from a packing thread that has died.
     let (sender, packed) = bounded::<Option<Vec<u8>>>(CHUNKS_MAX);
     std::thread::scope(|scope| {
         scope.spawn(move || {

@@ -1,4 +1,8 @@
 //! Event subscribers, indexed by run. One that falls behind is reset.
+//!
+//! The driver must never wait for a slow subscriber. When a subscriber's queue is full, its events
+//! are dropped and counted. Once there is room, it gets a `WatchItem::Reset`, which tells it to
+//! read the state again.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -106,6 +110,7 @@ fn broadcast(watchers: &mut Vec<Watcher>, event: &RunEvent) -> bool {
 impl Watcher {
     /// False once the watcher has gone away.
     fn send(&mut self, event: &RunEvent) -> bool {
+        // Keep dropping until the reset is sent, so that no event overtakes the notice of the gap.
         if self.dropped > 0 {
             self.dropped += 1;
             return true;

@@ -1,5 +1,9 @@
 //! Cluster bootstrap: an empty coordinator either forms a new cluster with its peers, or joins
 //! theirs.
+//!
+//! It decides from handshakes with the addresses in `--members`. If any of them has a cluster, it
+//! asks to be added. If all respond and all are empty, the first in the list creates the cluster.
+//! Otherwise it waits, because a silent peer might hold an existing cluster.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -58,6 +62,7 @@ pub fn storage_id(log_dir: &Path) -> Result<StorageId, Error> {
 
 /// The member that an empty disk becomes: a new disk is a new member.
 pub fn replica_id_of(storage: StorageId) -> ReplicaId {
+    // Raft reserves the id 0 for "nobody".
     ReplicaId(((storage.0 >> 64) as u64).max(1))
 }
 
@@ -174,6 +179,7 @@ fn next_step(
         }
     }
 
+    // A process finds its own address by getting its own random id back in a handshake.
     let is_listed = responses
         .clone()
         .any(|(_, handshake)| handshake.instance_id == local.instance_id);

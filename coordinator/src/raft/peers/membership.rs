@@ -1,5 +1,9 @@
 //! Membership maintenance by the leader: promotes new members, and removes those whose disk was
 //! replaced.
+//!
+//! A new member starts as a *learner*, which gets the log but has no vote. The same loop hands over
+//! leadership if the leader cannot accept runs, and to finish a rolling upgrade. On every member,
+//! it also stops the driver if the log was deleted or the state has diverged.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -33,6 +37,7 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
             saved = addresses;
         }
 
+        // Writes to a deleted file still succeed, so the driver would not notice by itself.
         if !log_dir.exists() {
             // A driver that has stopped needs no report.
             let _ = driver.send(DriverInput::DiskFailed("the log is missing".to_owned()));
@@ -56,6 +61,8 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
             continue;
         }
 
+        // The rule level is the version of the state machine's rules. A new leader raises it, so
+        // force a change of leader once all members support the new level.
         let levels = roster.levels();
         if !is_current {
             is_current = is_at_level(levels.own, &driver).await;

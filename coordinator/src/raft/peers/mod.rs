@@ -1,4 +1,7 @@
 //! The other coordinators of a cluster, and the driver's connections to them.
+//!
+//! Each peer gets a task with one gRPC stream of Raft messages. Sending never blocks the driver:
+//! messages that cannot be delivered are dropped, which Raft tolerates.
 
 mod bootstrap;
 mod failure;
@@ -139,6 +142,7 @@ impl Peers {
             snapshot,
             bytes,
         } = message;
+        // A snapshot can be large, so it gets its own connection, where it delays no heartbeats.
         if let Some(meta) = snapshot {
             let transfer = snapshot_transfer::SnapshotTransfer {
                 network: self.network.clone(),

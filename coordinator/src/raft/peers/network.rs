@@ -1,4 +1,7 @@
 //! Calls to other coordinators, authenticated with this one's certificate.
+//!
+//! A *handshake* is the periodic status call that fills the [`Roster`]. A *lane* is one of several
+//! HTTP/2 connections to the same peer, which keep forwarded client calls from delaying handshakes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,8 @@
 //! The roster: the coordinators of this cluster, their addresses, and which of them leads.
+//!
+//! The driver publishes the Raft membership and the leader here, and periodic handshakes add each
+//! peer's address, clock, health and state checksums. Other threads read it without asking the
+//! driver, so it can be slightly stale. A *rule level* is a version of the state machine's rules.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -330,6 +334,8 @@ impl Roster {
     pub fn quorum_time(&self) -> Option<WallTime> {
         let voters = self.members().into_iter().filter(|member| member.is_voter);
         let mut clocks: Vec<_> = voters.map(|voter| voter.report.clock).collect();
+        // Take the median, with silent voters (`None`) as the earliest. For 10:00, 10:01 and a
+        // wrong 23:00, that is 10:01.
         clocks.sort_unstable();
         *clocks.iter().rev().nth(clocks.len() / 2)?
     }
@@ -465,6 +471,7 @@ impl Roster {
         if !state.membership.contains(self.local_id) {
             return state.was_member;
         }
+        // The leader stops replicating to a removed member, which may thus never see its removal.
         let mut others = state
             .handshakes
             .values()
@@ -492,6 +499,7 @@ impl Roster {
             let response = address
                 .as_ref()
                 .and_then(|address| state.handshakes.get(address)?.as_ref().ok());
+            // After a disk was replaced, a new member responds at the address of the old one.
             let member_handshake = response.filter(|handshake| handshake.replica == *id);
             MemberStatus {
                 replica: *id,

@@ -1,4 +1,8 @@
 //! Snapshots between coordinators: chunks first, then the message that announces them.
+//!
+//! The leader sends one to a follower that needs entries which it has compacted. The follower
+//! responds twice: with the number of chunks that it has from an interrupted transfer, and when the
+//! snapshot is durable. Only then does its Raft replica see the message.
 
 use std::io;
 use std::path::{Path, PathBuf};

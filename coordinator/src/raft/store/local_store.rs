@@ -1,4 +1,8 @@
 //! A store in a directory: log, watermark and snapshots, opened and checked together.
+//!
+//! Each part verifies its own checksums. This file checks that they agree, and finishes what a
+//! crash has interrupted. The *watermark* is a small file with the number of the last acknowledged
+//! write. A log that is behind it has lost data, and is refused.
 
 use std::path::{Path, PathBuf};
 
@@ -222,7 +226,8 @@ impl RaftLogStore for LocalLogStore {
 
         self.poison_on_error(|store| {
             let state = store.log.truncate_before(index)?;
-            // Usually entries stay for followers. Truncating up to the snapshot is a purge.
+            // Normal compaction keeps some entries for slow followers. Truncating right up to the
+            // snapshot means that runs were removed, whose bytes must leave the disk.
             if index.0 == snapshot_index {
                 store.log.rewrite_file(&store.directory)?;
                 // The previous snapshot may hold the deleted data too.

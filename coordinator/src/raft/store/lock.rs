@@ -26,6 +26,7 @@ pub(super) struct DirectoryLock {
 impl DirectoryLock {
     pub(super) fn exclusive(directory: &Path) -> Result<Self, StoreError> {
         let path = directory.join(FILE_NAME);
+        // Do not truncate yet: the file may have the pid of a process that holds the lock.
         let mut file = OpenOptions::new()
             .read(true)
             .write(true)

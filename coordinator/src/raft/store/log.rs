@@ -1,4 +1,8 @@
 //! The log file: entries, hard state and base in redb, each value in our envelope.
+//!
+//! redb is an embedded key-value store with transactions. The *hard state* is Raft's term, vote and
+//! commit index. The *base* names the snapshot on which the log was started. An *envelope* adds a
+//! kind, a version and a checksum to a value.
 
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
@@ -294,6 +298,7 @@ impl LogFile {
             entries.retain(|_, _| false)?;
         }
 
+        // A new leader can overwrite uncommitted entries. Drop the whole conflicting suffix.
         if let Some(first) = persist.entries.first()
             && first.index <= self.state.last
         {
@@ -366,8 +371,8 @@ fn read_verified(
         Ok((database, contents))
     };
 
-    // A few damaged bytes make redb panic before it has verified them. Where a panic ends the
-    // process, the panic hook asks what was under way.
+    // Some corruption makes redb panic before it verifies its checksums. If panics abort this
+    // process, the guard lets the panic hook report a damaged log.
     let guard = panic_context::opening(directory);
     let read = std::panic::catch_unwind(AssertUnwindSafe(read));
     drop(guard);

@@ -135,7 +135,7 @@ impl LocalSnapshots {
         for key in &keys[..excess] {
             let path = self.path(*key);
             match std::fs::remove_file(&path) {
-                // Our own snapshots and those of a leader are written by different threads.
+                // The file may be gone already: the thread that receives snapshots prunes too.
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(StoreError::io("remove", &path)(error));
                 }
@@ -389,6 +389,7 @@ fn next_envelope(file: &mut impl Read, sealed: &mut Vec<u8>) -> std::io::Result<
     file.by_ref()
         .take(HEADER_BYTES as u64)
         .read_to_end(sealed)?;
+    // Bytes 8..12 of the header hold the length of the body: a 4-byte number, then the chunk.
     let length = sealed.get(8..12).map_or(0, |bytes| {
         u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize
     });

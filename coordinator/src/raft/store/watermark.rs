@@ -73,6 +73,7 @@ impl WatermarkFile {
             });
         }
 
+        // Ignore an unreadable slot, which a torn write can leave.
         let highest = slots
             .iter()
             .flatten()

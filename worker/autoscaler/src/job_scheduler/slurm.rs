@@ -62,6 +62,7 @@ pub fn submit_command(
         .args(arguments)
         .stdin(worker.script(
             &Job {
+                // `TIME_LEFT` supplies `--ends-in` instead.
                 time_limit: None,
                 ..job.clone()
             },

@@ -76,6 +76,7 @@ impl Agent {
             self.disconnect(DisconnectReason::Silent, out);
         }
 
+        // Dropping the outbox loses nothing: the next session rebuilds it from the fence table.
         let Some(stream) = self
             .stream
             .as_mut()
@@ -84,6 +85,7 @@ impl Agent {
             return;
         };
 
+        // A trial that has ended by now needs no start message.
         let mut started = outbox.started;
         started.retain(|trial| {
             let Some(lease) = self

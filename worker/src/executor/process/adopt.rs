@@ -1,4 +1,8 @@
 //! Adoption: a new daemon takes over the running trials of its predecessor.
+//!
+//! The supervisor outlives a restart of the daemon. The state of each trial is rebuilt from three
+//! sources: the trial records (which leases are open), the journal (their start messages), and the
+//! supervisor's task list (which processes exist).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -134,6 +138,8 @@ fn adopt(
     let fences: BTreeSet<Fence> = adopted.keys().copied().collect();
     logs.resume(&fences, first_segment.unwrap_or(u32::MAX))?;
 
+    // A trial that is not listed has either exited or never reached the supervisor. The second list
+    // below tells the two apart.
     let mut unconfirmed = fences;
     unconfirmed.retain(|fence| !listed.contains_key(fence));
     let records = config.root.join(trial_records::FILE);

@@ -1,4 +1,7 @@
 //! The lookups of a dry run. They change and execute nothing, and see what earlier hits would restore.
+//!
+//! For example, if a hit of step A would restore `model.bin`, then step B is checked against that
+//! version, whatever is on disk now.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -73,6 +76,7 @@ impl CacheForecaster {
     ) -> Result<Vec<KeyPart>, Error> {
         let workspaces = &self.workspaces;
         let root = &self.workspaces.root;
+        // Without a salt there are no hashes to compare, and `Trial::new` would create one.
         if ResultCache::next_to(&workspaces.blobs)
             .existing_salt()?
             .is_none()
@@ -122,6 +126,7 @@ impl CacheForecaster {
         }
 
         let directory = trial.traced_directory();
+        // In place, fetched artifacts stay for later steps. In a copy, only this step sees them.
         if !project.is_copy {
             for tree in artifacts.drain(..) {
                 project.unpack(&tree, directory.as_path());

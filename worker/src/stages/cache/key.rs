@@ -305,6 +305,7 @@ impl<'a> Trial<'a> {
         };
 
         let is_container = task.environment.container.is_some();
+        // If the step could read any parameter unobserved, as from a variable, all of them count.
         let sees_all = gets_variables(task)
             || is_container
             || observed.saw_all_values
@@ -327,6 +328,8 @@ impl<'a> Trial<'a> {
                 .chain(&requests.parameters)
                 .map(String::as_str),
         );
+        // `ValueNames` covers every parameter except the lists of enclosing maps. Those count only
+        // if they are used, so that adding an item does not invalidate the other items.
         names.retain(|name| !sees_all || lists.contains_key(*name));
         if has_read(Some(ParameterFile::Lists)) {
             names.extend(lists.keys().map(|name| &**name));
@@ -500,7 +503,8 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
         }
     }
 
-    // Otherwise a result for any value of a variable would pass for one without the variable.
+    // Without this part, a result that was cached while a variable was ignored would have the same
+    // key as one for which the variable was unset.
     if let Some(policy) = &task.cache
         && !policy.ignored_variables.is_empty()
     {

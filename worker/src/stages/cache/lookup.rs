@@ -2,6 +2,10 @@
 //!
 //! The command of a step leads to selectors. Each completes the key, which leads to a few traces.
 //! The newest of them whose inputs are unchanged and whose writes can be repeated is a hit.
+//!
+//! A *selector* lists what an earlier attempt turned out to use, such as the parameters `lr` and
+//! `seed`. A *trace* records the files that the attempt read and wrote. *Shared inputs* are the
+//! part that many traces have in common, such as the files of Python itself.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeSet, HashMap};
@@ -94,6 +98,7 @@ impl Workspaces {
             Ok(CacheDecision::Reuse(outcome)) => return Some(outcome),
             Ok(CacheDecision::Run(miss)) => *miss,
             Err(error) => {
+                // A broken cache must not fail the step, which can simply run.
                 let reason = error_text("the cache lookup failed", &error);
                 warn!("{reason}");
                 Miss {
@@ -390,7 +395,7 @@ impl Trial<'_> {
 
         let is_held = |path: &TracedPath, hash| held.contains(path, hash);
         let plan = |writes: &[Write], stored: &Tree| {
-            Restoration::plan((writes, stored), view, Some(&self.salt), &is_held)
+            Restoration::plan(writes, stored, view, Some(&self.salt), &is_held)
         };
         let planned = if self.is_in_place() {
             match plan(&trace.writes, &Tree::default()) {
@@ -421,6 +426,8 @@ impl Trial<'_> {
         view: &StepView<'_>,
         is_own: &dyn Fn(Digest) -> bool,
     ) -> Result<(), Reasons> {
+        // The step checked for its own output before writing it. Finding a file there now that one
+        // of its results wrote is not a changed input.
         let is_old_output = |Input { path, observed }: &&Input| match observed {
             Observation::AbsentOrOwn(own) => view
                 .state(path)
@@ -520,6 +527,7 @@ impl Trial<'_> {
     /// Restores the files and the log of a result.
     fn repeat(&self, hit: Hit) -> Result<Outcome, Error> {
         let workspaces = self.workspaces;
+        // First make sure that all blobs still exist, before any file of the project is changed.
         self.renew(self.blobs_of(&hit)?)?;
         let Hit {
             result,
@@ -535,6 +543,7 @@ impl Trial<'_> {
             .paths()
             .any(|path| lock(&self.run.shared_paths).contains(path));
         let applied = restoration.apply(workspaces, self.project);
+        // Also after an error, since some of the files may have been written.
         if is_shared {
             workspaces.cache.memos.note_host_change();
         }
@@ -544,6 +553,7 @@ impl Trial<'_> {
             lock(&self.run.written).extend(trace.writes.into_iter().map(|write| write.path));
         }
 
+        // Used only as a blank outcome, for a trial that had no process.
         let mut outcome = spawn_failure_outcome(self.start.fence, "", 0);
         outcome.status = TrialStatus::Succeeded;
         outcome.outputs = traced.outputs;
@@ -641,7 +651,7 @@ impl HeldContents<'_> {
             })
         };
 
-        // The last search reads every listing in the catalog.
+        // Tried last, because it reads every listing in the catalog.
         let packed = || {
             run.packed
                 .get_or_init(|| StoredContents::new(store).into_packed())

@@ -1,6 +1,9 @@
 //! The files that match a step's `put` without having been written by it.
 //!
 //! They are part of its result, but the worker reads them, so the tracer does not see them.
+//!
+//! With `put: [out/]`, an `out/old.csv` that was there before the step is stored too. It is
+//! recorded as an input, so that changing or adding such a file causes a cache miss.
 
 use std::path::{Path, PathBuf};
 

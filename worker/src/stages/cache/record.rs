@@ -1,4 +1,9 @@
 //! Stores the trace of an ended attempt, and enters its result in the cache.
+//!
+//! A *trace* records what an attempt was given, read and wrote. Up to three kinds of cache entries
+//! are written: the step's *history*, which explains later misses; the *results* under the full
+//! key, which can be hits; and the command's *selectors*, which tell a lookup which parameters and
+//! artifacts belong in that key.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -241,10 +246,12 @@ impl Recorder<'_> {
         let trial = self.trial;
         let workspaces = trial.workspaces;
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
-        // A resident process may have kept what a server told it before this attempt.
+        // For `ttl`, a result is as old as its process: a resident process may still use what a
+        // server told it before this attempt.
         let process_started_at = observed.started_at.unwrap_or(outcome.started_at);
         let started_at = process_started_at.min(outcome.started_at);
 
+        // Complete the key with what the step has turned out to use.
         let fixed = trial.fixed_key()?;
         let selector = trial.selector(self.attempt, &observed);
         let selected = trial.select(&selector, &outcome.outputs)?;
@@ -257,6 +264,7 @@ impl Recorder<'_> {
         let refusal = self.cache_refusal(miss, &fixed, &trace, &outcome.outputs)?;
         let is_cacheable = has_succeeded && trial.start.task.cache.is_some() && refusal.is_none();
 
+        // Store the trace even if it cannot be cached: `retry` and `reproduce` read it too.
         let mut writer = OutputWriter::new(workspaces.store()?);
         let shared = self.split_shared(&mut trace, &last_shared);
         if !shared.inputs.is_empty() {
@@ -279,6 +287,7 @@ impl Recorder<'_> {
             return Ok(None);
         }
 
+        // Entries come last, so that none names a trace that is not stored yet.
         let entry = self.result_entry(blob, started_at, &fixed);
         let mut entries = self.history_entries(&entry, shared);
         if is_cacheable && not_stored.is_none() {
@@ -482,6 +491,7 @@ impl Recorder<'_> {
             }
         }
 
+        // `AbsentOrOwn` holds the plain hash of the written file, which would bypass the salt.
         for Input { path, observed } in &mut trace.inputs {
             if matches!(observed, Observation::AbsentOrOwn(_))
                 && let Ok(index) = trace.writes.binary_search_by(|write| write.path.cmp(path))
@@ -611,6 +621,7 @@ impl Recorder<'_> {
 /// have in common, and starts anew when that is too little.
 pub(super) fn share(inputs: Vec<Input>, last: &SharedInputs) -> (SharedInputs, Vec<Input>) {
     let is_common = |input: &Input| last.inputs.binary_search(input).is_ok();
+    // Start anew if less than three quarters are in common, as after an upgrade of packages.
     if inputs.iter().filter(|input| is_common(input)).count() * 4 < inputs.len() * 3 {
         return (SharedInputs::new(inputs), Vec::new());
     }

@@ -1,4 +1,7 @@
 //! The files that a trial would see.
+//!
+//! A cache lookup compares the inputs of an earlier attempt with this view. In a real run it is the
+//! disk. A dry run writes nothing, so it lays `PredictedFiles` over the disk.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,8 @@
 //! Checkpoints: when `$DAGMAR_CHECKPOINT` is restored, saved and discarded (decision 0111).
+//!
+//! A step writes its progress to that directory, so that its next attempt can continue, on any
+//! worker. The directory is saved periodically and after a failure. It is restored only if the
+//! step's inputs are the same, and discarded when the step succeeds.
 
 mod directory;
 mod snapshot;
@@ -120,6 +124,7 @@ impl Workspaces {
 
         let staging = self.attempts.temporary_dir()?;
         let restored = Restored::unpack(self, &tree, label, staging)?;
+        // The cluster's store has these blobs, and no other step uses them, so free the disk.
         if self.remote.is_some() {
             let mut copies = Vec::from_iter(tree.content_blobs());
             copies.push(root);
@@ -234,6 +239,8 @@ impl Workspaces {
             inputs: hash_inputs(start),
             origin: checkpoint.origin().unwrap_or(start.fence),
         };
+        // Noted before the save, so that a daemon that takes over after a crash knows that there
+        // may be a checkpoint to discard.
         checkpoint.note_stored()?;
         let Some(snapshot) = Snapshot::take(self, checkpoint.path(), label, start.fence, saved)?
         else {

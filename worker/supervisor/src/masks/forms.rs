@@ -107,6 +107,8 @@ pub(super) fn forms_of<'a>(
 
 fn forms_of_text(text: &[u8]) -> Vec<Vec<u8>> {
     let mut forms = Vec::new();
+    // Base64 encodes groups of three bytes, so a secret inside a longer text, such as
+    // `user:secret`, has three encodings, depending on where it starts.
     let base64 = (0..3).filter_map(|offset| base64_at_offset(text, offset));
     let encoded = base64_at_offset(text, 0).unwrap_or_default();
     forms.extend(
@@ -115,7 +117,7 @@ fn forms_of_text(text: &[u8]) -> Vec<Vec<u8>> {
             .filter_map(|width| wrap(&encoded, *width)),
     );
 
-    // A secret is often in base64 itself.
+    // The secret may itself be base64, so it gets a URL-safe form too.
     for form in base64.chain([text.to_vec()]) {
         forms.push(form.iter().map(|byte| to_url_safe(*byte)).collect());
         forms.push(form);

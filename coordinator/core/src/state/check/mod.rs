@@ -1,5 +1,8 @@
 //! The invariants of the whole state, for tests, the fuzzer and the simulator. Release builds omit
 //! them.
+//!
+//! `apply` maintains counters, indexes and linked lists incrementally. Most checks recompute one of
+//! them from the rows, the slow and obvious way, and compare. They hold only between log entries.
 
 mod budgets;
 mod deployments;
@@ -12,7 +15,7 @@ use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::record::NodeStatus;
 
 use super::State;
-use super::lease::RECORDED_OUTCOMES_MAX;
+use super::lease::{LeaseRow, RECORDED_OUTCOMES_MAX};
 use super::node::NodeFlags;
 use super::request::Requests;
 use super::timer::TimerEvent;
@@ -93,6 +96,7 @@ impl State {
                 let used = usage.used();
                 let limit = self.scheduler.pools.limit(namespace, pool);
                 holds!(
+                    // Running trials keep their slots when a pool shrinks.
                     used <= limit || usage.was_resized,
                     "{used} of {limit} slots of the {pool}"
                 );
@@ -185,6 +189,8 @@ impl State {
                 node.fence == fence.0,
                 "fence {fence} is not its trial's latest"
             );
+            // An expired lease stays in the table until its trial is granted again, so that a late
+            // outcome can still be accepted. Meanwhile the node is queued or backs off.
             let is_consistent = match node.status {
                 NodeStatus::Leased => lease.is_live,
                 NodeStatus::Ready => !lease.is_live,
@@ -200,6 +206,7 @@ impl State {
             *live_by_slot.entry(lease.slot).or_default() += u32::from(lease.is_live);
         }
 
+        // The ring buffer of recent outcomes, which detects duplicates.
         holds!(
             self.leases.recorded.len() as u64 <= RECORDED_OUTCOMES_MAX,
             "too many outcomes"
@@ -245,6 +252,7 @@ impl State {
         self.check_lease_list(number)?;
         self.check_used_resources(worker)?;
 
+        // Walking the list cannot reveal a lease that was never linked into it.
         let listed = worker.leases;
         let total = self
             .leases
@@ -258,16 +266,12 @@ impl State {
         Ok(())
     }
 
-    /// Checks the links of a worker's list of leases, and the counts that the worker keeps of it.
-    fn check_lease_list(&self, number: WorkerNo) -> Result<(), String> {
+    /// Follows a worker's doubly linked list of leases, checks its links, and returns the leases in
+    /// list order. The links are fences, and fence 0 marks both ends of the list.
+    fn walk_lease_list(&self, number: WorkerNo) -> Result<Vec<(u64, &LeaseRow)>, String> {
         let worker = self.workers.get(number);
-        let mut leases = 0;
-        let mut charged = 0;
-        let mut recalled = 0;
-        let mut used = 0;
+        let mut list = Vec::new();
         let mut previous = 0;
-        let mut first_prefetched = 0;
-        let mut has_isolated = false;
         let mut fence = worker.first_lease;
         while fence != 0 {
             let Some(lease) = self.leases.live(Fence(fence)) else {
@@ -278,20 +282,9 @@ impl State {
                 lease.previous == previous,
                 "fence {fence} is linked wrongly"
             );
+            // Ascending fences also rule out a cycle, so this loop ends.
             holds!(previous < fence, "fence {fence} is linked after {previous}");
-            leases += 1;
-            recalled += u32::from(lease.is_recalled);
-            has_isolated |= self.scheduler.classes[lease.class].is_isolated;
-            if lease.is_charged {
-                holds!(
-                    first_prefetched == 0,
-                    "fence {fence} is charged after a prefetched lease"
-                );
-                charged += 1;
-                used += u64::from(self.scheduler.cpu_millis(lease.class));
-            } else if first_prefetched == 0 {
-                first_prefetched = fence;
-            }
+            list.push((fence, lease));
             previous = fence;
             fence = lease.next;
         }
@@ -300,25 +293,55 @@ impl State {
             worker.last_lease == previous,
             "the tail of its list is wrong"
         );
-        holds!(
-            !has_isolated || leases == 1,
-            "an isolated trial is one of {leases}"
-        );
-        let counted = (leases, charged, recalled, used, first_prefetched);
-        let stored = (
-            worker.leases,
-            worker.charged,
-            worker.recalled,
-            worker.used_cpu_millis,
+        Ok(list)
+    }
+
+    /// Recomputes the counters in a worker's row from its list of leases, and compares them.
+    fn check_lease_list(&self, number: WorkerNo) -> Result<(), String> {
+        let worker = self.workers.get(number);
+        let list = self.walk_lease_list(number)?;
+
+        // Free CPUs go to the oldest lease first. So the list starts with the charged leases, which
+        // occupy CPUs, and ends with the prefetched ones, which are queued on the worker.
+        let charged_count = list.iter().take_while(|(_, row)| row.is_charged).count();
+        let (charged, prefetched) = list.split_at(charged_count);
+        for (fence, lease) in prefetched {
+            holds!(
+                !lease.is_charged,
+                "fence {fence} is charged after a prefetched lease"
+            );
+        }
+
+        // An isolated trial is suspected of crashing its workers, so it must have one to itself.
+        for (fence, lease) in &list {
+            let is_isolated = self.scheduler.classes[lease.class].is_isolated;
+            holds!(
+                !is_isolated || list.len() == 1,
+                "fence {fence} is isolated but shares its worker"
+            );
+        }
+
+        let recalled = list.iter().filter(|(_, row)| row.is_recalled).count();
+        let first_prefetched = prefetched.first().map_or(0, |(fence, _)| *fence);
+        let cpu_millis: u64 = charged
+            .iter()
+            .map(|(_, lease)| u64::from(self.scheduler.cpu_millis(lease.class)))
+            .sum();
+        check_field("leases", worker.leases.into(), list.len() as u64)?;
+        check_field("charged", worker.charged.into(), charged.len() as u64)?;
+        check_field("recalled", worker.recalled.into(), recalled as u64)?;
+        check_field("used_cpu_millis", worker.used_cpu_millis, cpu_millis)?;
+        check_field(
+            "first_prefetched",
             worker.first_prefetched,
-        );
-        holds!(counted == stored, "stored {stored:?}, counted {counted:?}");
-        Ok(())
+            first_prefetched,
+        )
     }
 
     fn check_used_resources(&self, worker: &WorkerRow) -> Result<(), String> {
         let mut counted = worker.clone();
         counted.recount(&self.leases, &self.scheduler.classes);
+        // A released resource stays in the stored map with the amount 0.
         counted.used_resources.retain(|_, amount| *amount > 0);
         let stored = worker
             .used_resources
@@ -362,6 +385,8 @@ impl State {
                 class.waiting == expected,
                 "class {number} has wrong waiting runs"
             );
+            // No trial may wait while a suitable worker is idle, unless scheduling continues in the
+            // next entry.
             let idle = self.find_idle_worker(number);
             let may_wait = class.waiting.is_empty() || self.scheduler.is_unfinished;
             holds!(
@@ -391,6 +416,7 @@ impl State {
         }
         let required = &self.scheduler.classes[class];
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
+        // A retry may leave the worker on which it failed idle, to wait for a better one.
         let is_avoided = |number| {
             self.scheduler.recheck_at.is_some() && self.scheduler.candidates.contains(&number)
         };
@@ -408,4 +434,9 @@ impl State {
         });
         idle.map(|(number, _)| number)
     }
+}
+
+fn check_field(name: &str, stored: u64, expected: u64) -> Result<(), String> {
+    holds!(stored == expected, "`{name}` is {stored}, not {expected}");
+    Ok(())
 }

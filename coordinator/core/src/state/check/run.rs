@@ -1,4 +1,7 @@
 //! The invariants of one run: frames, nodes, queues, maps and counts agree with one another.
+//!
+//! A frame is one instance of a section, such as a map item. A group holds the frames of one
+//! composite node. Ended frames survive only as ranges, and unopened ones only as a number.
 
 use dagmar_common::graph::NodeKind;
 use dagmar_common::record::{NodeCounts, NodeStatus};
@@ -29,6 +32,7 @@ impl RunRow {
             has_pending_work |=
                 frame_counts.ready + frame_counts.leased + frame_counts.backoffs > 0;
             total += frame_counts.counts;
+            // The steps of a frame count in every composite around it, up to the root.
             let mut group = frame.group;
             if group != NONE {
                 open[group as usize] += 1;
@@ -205,6 +209,7 @@ impl RunRow {
                 "group {number} has {} frames open",
                 open[number]
             );
+            // Each frame that was ever opened is still open, awaits a retry, or is in a range.
             let recorded: u32 = group.ranges.iter().map(|range| range.count).sum();
             let retried = group.retried.len() as u32;
             holds!(

@@ -1,5 +1,9 @@
-//! From a file back to its raw inputs: against causal order, each step that has produced something
-//! wanted makes its own inputs wanted.
+//! Backward lineage: from a file to the steps and raw inputs that it was made from.
+//!
+//! The search visits the steps from last to first, and keeps a set of *wanted* inputs, whose
+//! producers it has yet to find. If `train` wrote the searched `model.pkl` and read `clean.csv`,
+//! then `clean.csv` becomes wanted. The step that wrote `clean.csv` is listed next, and its inputs
+//! become wanted in turn.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -93,6 +97,7 @@ impl Backward<'_, '_> {
             self.step(&run, index)?;
         }
 
+        // The searched file may also have entered the run as a `file` or `dir` parameter.
         let parameters = self
             .search
             .reader
@@ -130,6 +135,8 @@ impl Backward<'_, '_> {
         let mut outputs = Vec::new();
         for data in found {
             let mut is_needed = false;
+            // Several runs may have produced the same content. Only the first one found is followed
+            // further; the others are just named.
             if self.search.is_searched(data.hash()) {
                 is_needed = self.origin.get_or_insert_with(|| id.clone()) == id;
                 let others = &mut self.search.response.other_producers;
@@ -138,7 +145,9 @@ impl Backward<'_, '_> {
                 }
             }
 
-            // Equal content under another name counts only across runs, and not for a mere copy.
+            // Within a run, an output provides a wanted input only if the names match too. Between
+            // runs a file may have been renamed, so the hash is enough, unless the file is empty or
+            // this step has only copied it.
             let is_distinctive = !is_empty(data.hash()) && !read.contains(&data.hash());
             let is_provided = |wanted: &WantedFile| {
                 if wanted.run == *id {

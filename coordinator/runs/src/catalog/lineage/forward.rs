@@ -1,5 +1,8 @@
-//! From a file to every result that used it: in causal order, the outputs of each step that has
-//! read something derived from the file are derived from it, too.
+//! Forward lineage: from a file to every result that depends on it.
+//!
+//! The search visits the steps from first to last, like a taint analysis. If `clean` read the
+//! searched `raw.csv`, all outputs of `clean` are marked as *derived*, and so are the outputs of
+//! any later step that read one of them.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -88,6 +91,8 @@ impl Forward<'_, '_> {
             self.step(&run, index, trace.as_ref())?;
         }
 
+        // A step without a complete trace may have read any project file unobserved, so report the
+        // run as a possible user.
         if has_untraced_step && self.is_in_snapshot(&run)? {
             self.search
                 .response
@@ -263,6 +268,7 @@ impl Forward<'_, '_> {
             }
         }
 
+        // The cached matches were computed before these outputs counted as derived.
         if !outputs.is_empty() {
             self.matches.clear();
         }
@@ -293,6 +299,7 @@ impl Forward<'_, '_> {
         }
 
         let hash = data.hash();
+        // A step that only copies derived content must not replace its real producer.
         if read.contains(&hash)
             && self
                 .derived

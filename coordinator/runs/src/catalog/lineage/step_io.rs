@@ -1,4 +1,8 @@
 //! What each step of a run has read and written, from its record and its trace.
+//!
+//! Both directions of a lineage search read steps through `Reader`, which caches listings and
+//! limits the total work. The record has the declared data: parameters and artifacts. The trace, if
+//! there is one, adds the files that the process was observed to read and write.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -136,6 +140,7 @@ fn add_collections<'a>(
     let steps = run.steps()?;
     let path: &str = &steps[index].path;
     let composites = run.graph.composites_around(path);
+    // A dot path alternates between steps and frames: `a.0.b.1.c` is in `a.0` and `a.0.b.1`.
     let frame_paths = path
         .match_indices('.')
         .skip(1)
@@ -197,6 +202,7 @@ fn used_values<'a>(
     given: &'a BTreeMap<Arc<str>, GivenValue>,
     trace: Option<&Trace>,
 ) -> BTreeMap<Arc<str>, Option<&'a Value>> {
+    // Without a complete trace, assume that the step has used every value that it was given.
     let complete_trace = trace.filter(|trace| trace.is_complete());
     let is_used = |name: &str| {
         complete_trace.is_none_or(|trace| {

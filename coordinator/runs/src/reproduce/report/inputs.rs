@@ -1,5 +1,10 @@
 //! Checks what the steps of a reproduction have read: was it what the original found, and not what
 //! the original has left?
+//!
+//! A step that finds the original's `/data/model.pkl` and skips its training would seem to
+//! reproduce perfectly. Such an input is *contaminated*. Each input in a step's trace is compared
+//! with its *baseline*: the trace of the same step in the original, or else the original's
+//! snapshot.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
@@ -146,6 +151,7 @@ impl<'a> InputAudit<'a> {
                 baseline.trace.and_then(|trace| trace.shared_inputs),
                 trace.shared_inputs,
             ];
+            // Many steps have the same shared inputs. Report those only for the first.
             let shared = if self.checked.insert(pair) {
                 self.shared(Some(trace))?
             } else {
@@ -206,6 +212,8 @@ impl<'a> InputAudit<'a> {
 
     fn examine(&self, input: &Input, baseline: &Baseline<'_>) -> Option<Finding> {
         let Input { path, observed } = input;
+        // An earlier step of the reproduction wrote this file, and it is compared as that step's
+        // output.
         if self.written.contains(path.as_path()) {
             return None;
         }

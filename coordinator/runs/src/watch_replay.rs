@@ -1,4 +1,8 @@
 //! Replay of the changes that a client missed while it was disconnected, from the run log.
+//!
+//! A client that watches a run reconnects with the last Raft log index that it saw. The changes
+//! since then are rebuilt from the records of the steps, so a step that both started and ended in
+//! the meantime yields only its end. Live and archived runs both use this.
 
 use dagmar_api::RunLogEntries;
 use dagmar_common::cache_status::CacheStatus;
@@ -28,7 +32,8 @@ pub fn missed_changes(
     let mut enclosing_frame = None;
     let mut bytes = 0;
 
-    // The first entry of a retry imports all steps that it keeps.
+    // The first log entry of a retry imports all steps that the retry keeps. Start after that
+    // entry, or those steps would be reported as having just ended.
     let after = if run.generation > 0 {
         after.max(run.first_index)
     } else {
@@ -81,6 +86,8 @@ fn too_many_changes_error(run: &RunRecord) -> Error {
 }
 
 fn is_selected(node: &NodeRecord, detail: WatchDetail) -> bool {
+    // `Steps` reports the end of each top-level step, but of nested steps, such as those in the
+    // items of a map, only the unsuccessful ones.
     let is_at_root = !node.path.contains('.');
     match detail {
         WatchDetail::AllChanges => node.status > NodeStatus::Ready,
@@ -94,6 +101,8 @@ fn latest_change(node: &NodeRecord, enclosing_frame: Option<&FrameRecord>) -> Op
     let ended = last
         .filter(|last| last.status != AttemptStatus::Running)
         .and_then(|last| attempt_end(node, last.number));
+    // A failure names the map item that it belongs to. The frame is merely the last one that was
+    // read, so check that it is the parent of this step.
     let is_inside = |frame: &&FrameRecord| {
         node.path
             .rsplit_once('.')
@@ -105,6 +114,7 @@ fn latest_change(node: &NodeRecord, enclosing_frame: Option<&FrameRecord>) -> Op
         _ => None,
     };
     Some(StepChange {
+        // Zero means unknown; `missed_changes` replaces it.
         at: ended.as_ref().map_or(WallTime(0), |(at, _)| *at),
         path: node.path.clone(),
         status: node.status,
@@ -118,6 +128,7 @@ fn latest_change(node: &NodeRecord, enclosing_frame: Option<&FrameRecord>) -> Op
     })
 }
 
+/// When and how attempt `number` of a step ended. None if it has not ended.
 pub fn attempt_end(record: &NodeRecord, number: u32) -> Option<(WallTime, AttemptEnd)> {
     let attempt = record.attempts.iter().rfind(|candidate| {
         candidate.number == number && candidate.status != AttemptStatus::Running
