@@ -32,7 +32,7 @@ pub struct RetryArguments {
     /// Pipeline file to use [default: the run's pipeline file]
     pub file: Option<PathBuf>,
     /// Rerun this step and its dependents instead of the failed steps: NAME, `MAP[3]` or
-    /// `MAP[3].STEP`. A named step discards its checkpoint. Works on live runs. Can be repeated
+    /// `MAP[3].STEP`. Works on live runs. Can be repeated
     #[arg(long, value_name = "NAME")]
     pub step: Vec<String>,
     /// Rerun the map item with this index. If there are several maps, select one with --step

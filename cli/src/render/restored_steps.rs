@@ -2,7 +2,7 @@
 
 use dagmar_common::error::shell_quote;
 use dagmar_common::ids::RunId;
-use dagmar_common::record::RunLogEntry;
+use dagmar_common::record::{NodeStatus, RunLogEntry};
 use dagmar_worker::stages::has_restored_checkpoint;
 
 use super::text::step_name;
@@ -14,6 +14,8 @@ const STEPS_MAX: usize = 3;
 pub struct RestoredSteps {
     names: Vec<String>,
     omitted: usize,
+    /// Only a success discards the checkpoint, so that `retry --step` starts without it.
+    has_first_succeeded: bool,
 }
 
 impl RestoredSteps {
@@ -25,6 +27,9 @@ impl RestoredSteps {
             return;
         }
 
+        if self.names.is_empty() {
+            self.has_first_succeeded = node.status == NodeStatus::Succeeded;
+        }
         if self.names.len() < STEPS_MAX {
             self.names.push(step_name(&node.path));
         } else {
@@ -41,9 +46,14 @@ impl RestoredSteps {
         if self.omitted > 0 {
             steps += &format!(" and {} more", self.omitted);
         }
+        let redo = if self.has_first_succeeded {
+            format!("dagmar retry {run} --step {first}")
+        } else {
+            format!("dagmar run --from {run}")
+        };
         vec![
             format!("{steps} continued from a checkpoint"),
-            format!("  redo   dagmar retry {run} --step {first}    starts from scratch"),
+            format!("  redo   {redo}    starts from scratch"),
         ]
     }
 }

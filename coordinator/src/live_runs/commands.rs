@@ -406,7 +406,7 @@ impl RunAccess for LiveRuns {
             return Err(
                 Error::new(Code::StillRunning, format!("{run} has not ended yet"))
                     .with_help(format!(
-                        "dagmar retry {run} --step NAME    retries a failed step now, from scratch"
+                        "dagmar retry {run} --step NAME    retries a failed step now"
                     ))
                     .with_help(format!("dagmar why {run}")),
             );

@@ -137,7 +137,7 @@ fn failed_training() -> TestProject {
 
 #[test]
 fn a_restore_is_reported_and_recorded() {
-    for flags in [&[][..], &["--item", "0"]] {
+    for flags in [&[][..], &["--item", "0"], &["--step", "each[0].train"]] {
         let project = failed_training();
         let plan = project.dagmar(&["retry", "r", "--step", "prep", "--dry-run"]);
         assert!(plan.out.contains(DISCARDED), "{plan:?}");
@@ -153,8 +153,8 @@ fn a_restore_is_reported_and_recorded() {
 }
 
 #[test]
-fn a_named_step_and_its_dependents_start_from_scratch() {
-    for step in ["prep", "each", "each[0].train"] {
+fn a_named_map_and_the_dependents_of_a_named_step_start_from_scratch() {
+    for step in ["prep", "each"] {
         let project = failed_training();
         let retried = project.dagmar(&["retry", "r", "--step", step]);
         assert!(!retried.err.contains(RESTORED), "{retried:?}");
@@ -175,7 +175,7 @@ fn a_checkpoint_stays_discarded_if_the_retry_does_not_reach_its_step() {
 }
 
 #[test]
-fn a_named_step_starts_from_scratch_on_a_cluster_whether_or_not_its_run_is_live() {
+fn a_named_step_keeps_its_checkpoint_on_a_cluster_whether_or_not_its_run_is_live() {
     let cluster = Cluster::with(
         r#"
 parameters: {dir: }
@@ -199,9 +199,9 @@ steps:
 
     let retried = cluster.dagmar(&["retry", "r"]);
     assert!(retried.err.contains(RESTORED), "{retried:?}");
-    assert_eq!(cluster.dagmar(&["logs", "r/a:3"]).out, "2\n3\n");
+    assert_eq!(cluster.dagmar(&["logs", "r/a:3"]).out, "1\n2\n3\n");
     cluster.dagmar(&["retry", "r", "--step", "a"]);
-    assert_eq!(cluster.dagmar(&["logs", "r/a:4"]).out, "4\n");
+    assert_eq!(cluster.dagmar(&["logs", "r/a:4"]).out, "1\n2\n3\n4\n");
 }
 
 #[test]

@@ -72,7 +72,7 @@ struct RerunSet {
     continues_composites: bool,
     /// Steps, composites and items, by dot path. Everything nested in them runs again.
     paths: BTreeSet<Arc<str>>,
-    /// What was selected by name or follows something that runs again, with all that is nested in it.
+    /// What runs again as a whole or follows something that runs again, with all that is nested in it.
     from_scratch: BTreeSet<Arc<str>>,
     /// The items in which something runs again, by the path of their composite.
     items: BTreeSet<(Arc<str>, u32)>,

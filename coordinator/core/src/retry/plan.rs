@@ -95,7 +95,10 @@ impl RerunSearch<'_> {
             let is_changed = self
                 .changes
                 .is_some_and(|changes| changes.is_changed(&path));
-            if self.selected.contains(&*path) {
+            // A named composite also repeats the steps in it that have succeeded.
+            if self.selected.contains(&*path)
+                && matches!(section.kind(node), NodeKind::Composite(_))
+            {
                 self.rerun.from_scratch.insert(path.as_str().into());
             }
             let is_selected = self.selected.contains(&*path)

@@ -7,12 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_api::{RunAccess, RunLogEntries};
+use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_common::record::NodeStatus;
 use dagmar_common::record::compare::wildcard_path;
-use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::step_path::format_step_path;
 use dagmar_coordinator_core::retry::RetryPlan;
 use dagmar_storage::checkpoint::{CheckpointMarker, CheckpointSlot, MARKERS_DIR, run_hash};
@@ -22,7 +20,6 @@ use crate::archive::Archive;
 use crate::steps::for_each_step;
 
 /// The checkpoints of the steps that start from scratch, by dot path.
-#[derive(Default)]
 pub struct OutdatedCheckpoints(BTreeMap<Arc<str>, CheckpointMarker>);
 
 impl OutdatedCheckpoints {
@@ -46,35 +43,6 @@ impl OutdatedCheckpoints {
         search
             .found
             .retain(|path, _| plan.starts_from_scratch(path));
-        Ok(Self(search.found))
-    }
-
-    /// Those in the selected steps that have failed. A live run refuses to retry any other step.
-    pub(super) fn of_live_run(
-        backend: &impl RunBackend,
-        access: &dyn RunAccess,
-        run: &RunId,
-        selection: &RetrySelection,
-    ) -> Result<Self, Error> {
-        let mut search = StepSearch::new(backend, run)?;
-        if search.is_complete() {
-            return Ok(Self::default());
-        }
-
-        let mut failed = BTreeSet::new();
-        for_each_step(access.run_log(run)?.entries, |step| {
-            search.visit(&step.path);
-            let is_named = selection
-                .named()
-                .is_some_and(|named| named.contains(&*step.path));
-            if is_named && step.status == NodeStatus::Failed {
-                failed.insert(step.path.to_string());
-            }
-            Ok(())
-        })?;
-
-        let restarted = RetrySelection::Named(failed);
-        search.found.retain(|path, _| restarted.covers(path));
         Ok(Self(search.found))
     }
 

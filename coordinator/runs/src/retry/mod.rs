@@ -354,28 +354,18 @@ fn retry_live_steps(backend: &impl RunBackend, request: RetryRequest) -> Result<
         return Err(not_ended_error(run).with_detail("a live run cannot change its pipeline"));
     }
 
-    let restarted = backend.with_run(run, |access| {
+    backend.with_run(run, |access| {
         if let Some(tree) = backend.working_tree() {
             tree.check_live_retry(access.run_log(run)?, &request.selection)?;
         }
-        let outdated = OutdatedCheckpoints::of_live_run(backend, access, run, &request.selection)?;
-        outdated.discard(backend)?;
 
         let by = request
             .submitter
             .as_ref()
             .map(|submitter| submitter.name.as_str());
-        access.retry_steps(run, request.request, request.selection.clone(), by)?;
-        Ok(outdated.task_names())
+        access.retry_steps(run, request.request, request.selection.clone(), by)
     })?;
-
-    let mut started = StartedRun::detached(request.run);
-    for task in restarted {
-        started
-            .warnings
-            .push(format!("{task} discards its checkpoint"));
-    }
-    Ok(started)
+    Ok(StartedRun::detached(request.run))
 }
 
 /// Ends a paused run for its next generation, and returns its archive. The run stays paused if
@@ -407,7 +397,7 @@ fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Er
     let run_log = backend.with_run(run, |access| {
         if access.summary(run)?.state() != RunState::Paused {
             return Err(not_ended_error(run).with_help(format!(
-                "dagmar retry {run} --step NAME    retries a failed step now, from scratch"
+                "dagmar retry {run} --step NAME    retries a failed step now"
             )));
         }
         access.run_log(run)
