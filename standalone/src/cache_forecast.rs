@@ -167,6 +167,7 @@ pub(crate) fn changed_variables(
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        outdated_checkpoint: None,
     };
     let cache = CacheForecaster::new(backend.project.root(), &backend.project.catalog());
     if secrets == SecretLookups::Allowed {

@@ -281,6 +281,7 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        outdated_checkpoint: None,
     }
 }
 

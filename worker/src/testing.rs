@@ -50,5 +50,6 @@ pub fn start(fence: u64, script: &str) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        outdated_checkpoint: None,
     }
 }

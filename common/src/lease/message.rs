@@ -307,6 +307,8 @@ pub struct StartTrial {
     pub has_namespaces: bool,
     /// False if no earlier attempt has saved a checkpoint, so that the worker need not ask for one.
     pub may_have_checkpoint: bool,
+    /// The root of a checkpoint that a retry has discarded, and that may still be stored.
+    pub outdated_checkpoint: Option<Digest>,
 }
 
 impl StartTrial {

@@ -92,6 +92,9 @@ impl StartEncoder {
                 project: start.project.to_string(),
                 has_namespaces: start.has_namespaces,
                 may_have_checkpoint: start.may_have_checkpoint,
+                outdated_checkpoint: start
+                    .outdated_checkpoint
+                    .map_or_else(Vec::new, |root| root.0.to_vec()),
                 reuse: i32::from(match start.reuse {
                     Reuse::Cache => v1::Reuse::Unspecified,
                     Reuse::OwnResult => v1::Reuse::OwnResult,
@@ -310,6 +313,7 @@ impl StartDecoder {
             in_place_snapshot: optional_digest(&trial.in_place_snapshot)?,
             has_namespaces: trial.has_namespaces,
             may_have_checkpoint: trial.may_have_checkpoint,
+            outdated_checkpoint: optional_digest(&trial.outdated_checkpoint)?,
             reuse: match v1::Reuse::try_from(trial.reuse) {
                 Ok(v1::Reuse::Unspecified) => Reuse::Cache,
                 Ok(v1::Reuse::OwnResult) => Reuse::OwnResult,

@@ -163,6 +163,19 @@ fn a_named_map_and_the_dependents_of_a_named_step_start_from_scratch() {
 }
 
 #[test]
+fn a_retry_that_is_refused_after_planning_discards_nothing() {
+    let project = failed_training();
+    let child_run = TRAINS.replace("command: echo first", "type: run, pipeline: other");
+    project.write("pipeline.yaml", &child_run);
+    let refused = project.dagmar(&["retry", "r"]);
+    assert!(refused.err.contains("needs a coordinator"), "{refused:?}");
+
+    project.write("pipeline.yaml", TRAINS);
+    assert_success(project.dagmar(&["retry", "r"]));
+    assert_eq!(project.dagmar(&["logs", RETRIED]).out, "old\n");
+}
+
+#[test]
 fn a_checkpoint_stays_discarded_if_the_retry_does_not_reach_its_step() {
     let project = failed_training();
     project.write("pipeline.yaml", &TRAINS.replace("echo first", "exit 1"));

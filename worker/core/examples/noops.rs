@@ -133,5 +133,6 @@ fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        outdated_checkpoint: None,
     }
 }

@@ -253,6 +253,7 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        outdated_checkpoint: None,
     }
 }
 

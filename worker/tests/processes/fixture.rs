@@ -285,6 +285,7 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
         reuse: Default::default(),
         has_namespaces: false,
         may_have_checkpoint: false,
+        outdated_checkpoint: None,
     }
 }
 

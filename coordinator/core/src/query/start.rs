@@ -59,6 +59,7 @@ impl State {
 
         let preceding_steps = run.preceding_steps(row).map(Arc::new);
         let reuse = allowed_reuse(run, row, &path, preceding_steps.is_some());
+        let outdated_checkpoint = context.outdated_checkpoints.get(&*path).copied();
 
         Some(StartTrial {
             fence,
@@ -72,6 +73,7 @@ impl State {
             has_namespaces: !self.namespaces().has_only_default(),
             // Imported attempts do not say whether they saved a checkpoint, so assume they did.
             may_have_checkpoint: node.has_checkpoint || run.earlier_attempts(row) > 0,
+            outdated_checkpoint,
             project,
             in_place_snapshot: context.in_place_snapshot,
         })

@@ -1,15 +1,14 @@
-//! The checkpoints that a retry discards before it starts any step (decision 0111).
+//! The checkpoints that a retry discards (decision 0111).
 //!
-//! A checkpoint lets a step continue where an earlier attempt stopped. If the plan says that a step
-//! starts from scratch, its checkpoint must go first, or the worker would restore it. Each step of
-//! a run has one *slot*, whose checkpoint is named by a *marker* in the store.
+//! The context of the next generation lists them, so they are discarded if and only if the retry is
+//! accepted. Deleting them afterwards only frees their space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::step_path::format_step_path;
 use dagmar_coordinator_core::retry::RetryPlan;
@@ -40,14 +39,23 @@ impl OutdatedCheckpoints {
             }
         }
 
-        search
-            .found
-            .retain(|path, _| plan.starts_from_scratch(path));
+        // The previous retry may have failed to delete its own.
+        let earlier = &archive.manifest.record.context.outdated_checkpoints;
+        search.found.retain(|path, marker| {
+            plan.starts_from_scratch(path) || earlier.get(&**path) == Some(&marker.root)
+        });
         Ok(Self(search.found))
     }
 
     pub fn slots(&self) -> impl Iterator<Item = CheckpointSlot> {
         self.0.values().map(|marker| marker.slot)
+    }
+
+    pub(super) fn roots(&self) -> BTreeMap<String, Digest> {
+        self.0
+            .iter()
+            .map(|(path, marker)| (path.to_string(), marker.root))
+            .collect()
     }
 
     /// Their tasks as a plan names them, such as `each[*].fit`.
@@ -58,7 +66,7 @@ impl OutdatedCheckpoints {
             .collect()
     }
 
-    pub(super) fn discard(&self, backend: &impl RunBackend) -> Result<(), Error> {
+    pub(super) fn free(&self, backend: &impl RunBackend) -> Result<(), Error> {
         let store = backend.checkpoint_store()?;
         for marker in self.0.values() {
             marker.slot.replace(store, marker.version, None)?;

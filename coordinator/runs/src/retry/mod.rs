@@ -61,7 +61,6 @@ pub fn retry(
     }
     // The recorded run may hold all of its traces, and the next generation needs the memory.
     drop(next.recorded);
-    next.outdated_checkpoints.discard(backend)?;
 
     let import = ImportedSteps {
         generation: next.generation,
@@ -73,7 +72,9 @@ pub fn retry(
     };
     match backend.start(launch, mode) {
         Ok(started) => {
-            // The run has started already, so a failure here is only a warning.
+            if let Err(error) = next.outdated_checkpoints.free(backend) {
+                warnings.push(format!("cannot delete the discarded checkpoints: {error}"));
+            }
             if has_callers_pipeline
                 && let Some(tree) = backend.working_tree()
                 && let Err(error) = tree.make_own(&run)
@@ -176,6 +177,7 @@ impl<'a> NextGeneration<'a> {
         }
 
         let outdated_checkpoints = OutdatedCheckpoints::of_plan(backend, archive, &plan.steps)?;
+        submission.context.outdated_checkpoints = outdated_checkpoints.roots();
         Ok(NextGeneration {
             recorded,
             generation: record.generation + 1,

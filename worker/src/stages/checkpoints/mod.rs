@@ -110,12 +110,16 @@ impl Workspaces {
         self.replace_checkpoint(start, None, &NOT_AWAITED)
     }
 
-    /// None if the checkpoint was made from other inputs.
+    /// None if the checkpoint was made from other inputs, or a retry has discarded it.
     fn unpack_checkpoint(
         &self,
         start: &StartTrial,
         root: Digest,
     ) -> Result<Option<Restored>, Error> {
+        if start.outdated_checkpoint == Some(root) {
+            return Ok(None);
+        }
+
         let tree = Tree::load_root(self, root)?;
         let label = Label::of_tree(slot_of(start), &tree, root)?;
         if label.inputs != hash_inputs(start) {

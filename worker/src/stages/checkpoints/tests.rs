@@ -101,3 +101,25 @@ fn an_unused_directory_touches_no_store() {
     assert!(!attempt.checkpoint.needs_finishing());
     assert!(!dir.path().join("blobs").exists());
 }
+
+#[test]
+fn an_outdated_checkpoint_is_not_restored_while_it_is_still_stored() {
+    let dir = TempDir::new().unwrap();
+    let stages = stages(&dir);
+    let workspaces = &stages.workspaces;
+    let file = begin(&stages, 1).join("x");
+    fs::write(&file, "1").unwrap();
+    workspaces.save_running_checkpoints();
+    workspaces.attempts.release(Fence(1));
+
+    let mut start = trial(2);
+    start.outdated_checkpoint = workspaces.current_checkpoint(&start).unwrap();
+    assert!(start.outdated_checkpoint.is_some());
+    workspaces.restore_checkpoint(&start).unwrap();
+    stages
+        .attempts()
+        .begin(&start, &mut Variables::default())
+        .unwrap();
+    assert!(!file.exists());
+    assert_eq!(workspaces.current_checkpoint(&start).unwrap(), None);
+}
