@@ -10,6 +10,9 @@ use crate::value::Value;
 /// The identity kind for the digest of a container image, as Magnus and runnable name it.
 pub const IMAGE: &str = "docker";
 
+/// The kind for an attempt that has continued what other code may have begun.
+pub const CHECKPOINT: &str = "checkpoint";
+
 /// The kind with which a container reports an OOM kill. It never appears in a run log.
 pub const OUT_OF_MEMORY: &str = "out-of-memory";
 

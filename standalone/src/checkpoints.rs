@@ -11,9 +11,9 @@ use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunLogEntry;
+use dagmar_common::record::compare::has_restored_checkpoint;
 use dagmar_storage::checkpoint::{CheckpointMarker, MARKERS_DIR, run_hash};
 use dagmar_storage::markers::MarkerDir;
-use dagmar_worker::stages::has_restored_checkpoint;
 
 use crate::Project;
 

@@ -2,8 +2,8 @@
 
 use dagmar_common::error::shell_quote;
 use dagmar_common::ids::RunId;
+use dagmar_common::record::compare::has_restored_checkpoint;
 use dagmar_common::record::{NodeStatus, RunLogEntry};
-use dagmar_worker::stages::has_restored_checkpoint;
 
 use super::text::step_name;
 

@@ -12,6 +12,7 @@ use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::context::Submitter;
 use dagmar_common::data::DataRef;
 use dagmar_common::graph::decode_result;
+use dagmar_common::record::compare::has_restored_checkpoint;
 use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{
     AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunRecord,
@@ -358,9 +359,7 @@ impl StepRow {
             }) => {
                 format!("not cached: {}", escaped(&reason))
             }
-            _ if dagmar_worker::stages::has_restored_checkpoint(node) => {
-                "continued from a checkpoint".to_owned()
-            }
+            _ if has_restored_checkpoint(node) => "continued from a checkpoint".to_owned(),
             _ => String::new(),
         };
 

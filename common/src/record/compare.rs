@@ -169,6 +169,13 @@ pub fn image_of(step: &NodeRecord) -> Option<String> {
         .map(|(_, value)| value.unquoted())
 }
 
+/// Whether the last attempt of a step has continued from a checkpoint.
+pub fn has_restored_checkpoint(step: &NodeRecord) -> bool {
+    step.outputs
+        .iter()
+        .any(|(key, _)| OutputKind::CodeIdentity.name_in(key) == Some(code_identity::CHECKPOINT))
+}
+
 /// The outputs of one step by name.
 pub type Outputs = Vec<(String, OutputComparison)>;
 

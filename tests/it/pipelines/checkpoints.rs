@@ -153,6 +153,31 @@ fn a_restore_is_reported_and_recorded() {
 }
 
 #[test]
+fn diff_names_a_restore_as_a_possible_cause() {
+    for flags in [&[][..], &["--trace"]] {
+        let project = TestProject::with(
+            r#"
+steps:
+  a:
+    returns: [n]
+    command: |
+      echo >> "$DAGMAR_CHECKPOINT/n"
+      echo "n=$(wc -l < "$DAGMAR_CHECKPOINT/n")" >> "$DAGMAR_OUTPUT"
+      [ -e ok ]
+"#,
+        );
+        project.dagmar(&[&["run", "--run-id", "r"], flags].concat());
+        project.write("ok", "");
+        assert_success(project.dagmar(&["retry", "r"]));
+        assert_success(project.dagmar(&[&["run", "--run-id", "fresh"], flags].concat()));
+
+        let diff = project.dagmar(&["diff", "r", "fresh"]);
+        assert!(diff.out.contains(&format!("r/a {RESTORED}")), "{diff:?}");
+        assert!(!diff.out.contains("not deterministic"), "{diff:?}");
+    }
+}
+
+#[test]
 fn a_named_map_and_the_dependents_of_a_named_step_start_from_scratch() {
     for step in ["prep", "each"] {
         let project = failed_training();

@@ -39,7 +39,6 @@ use std::{fs, io};
 pub use attempts::{Attempt, Attempts};
 pub use cache::{CacheForecaster, CachePrediction, ExecutorLink, SESSION_VARIABLES};
 pub use catalog_get::select_artifacts;
-pub use checkpoints::has_restored_checkpoint;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;

@@ -19,8 +19,8 @@ use dagmar_common::host_environment::HostEnvironment;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::artifacts::artifacts_in;
 use dagmar_common::record::compare::{
-    DefinitionChange, Difference, StepPair, compare_definitions, describe_value, image_of,
-    wildcard_path,
+    DefinitionChange, Difference, StepPair, compare_definitions, describe_value,
+    has_restored_checkpoint, image_of, wildcard_path,
 };
 use dagmar_common::record::{NodeRecord, NodeStatus};
 use dagmar_common::step_path::format_step_path;
@@ -374,6 +374,7 @@ impl<'a> Search<'a> {
         };
         self.definitions_of(blame, |change| !change.is_policy());
         self.given_parameters(blame, steps, &|_| true)?;
+        self.checkpoints(blame, steps);
         self.collections(blame, &|_| true)?;
         self.artifacts(blame, steps);
         self.image(blame, steps);
@@ -503,6 +504,8 @@ impl<'a> Search<'a> {
     /// What can change a result although the traces agree.
     fn unobserved_inputs(&mut self, blame: Blame<'_>, step: &Traced<'_>, before: usize) {
         let candidate = blame.with(Relevance::Candidate);
+        self.checkpoints(candidate, step.steps);
+
         let addresses =
             BTreeSet::from_iter(step.traces.iter().flat_map(|trace| &trace.connections));
         if !addresses.is_empty() {
@@ -1239,6 +1242,19 @@ impl<'a> Search<'a> {
             "container image",
             steps.map(image_of),
         );
+    }
+
+    /// No record says which code and files have made a checkpoint.
+    fn checkpoints(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
+        for (side, step) in self.sides.into_iter().zip(steps) {
+            if has_restored_checkpoint(step) && !self.causes.is_all_unrelated {
+                let run = &side.record.run_id;
+                let name = format_step_path(&step.path);
+                let sentence = format!("{run}/{name} continued from a checkpoint");
+                self.causes
+                    .note(blame, CauseKind::NotComparable, "checkpoint", sentence);
+            }
+        }
     }
 
     fn worker(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {

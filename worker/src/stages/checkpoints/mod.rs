@@ -19,8 +19,6 @@ use dagmar_common::code_identity;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
-use dagmar_common::output::OutputKind;
-use dagmar_common::record::NodeRecord;
 use dagmar_storage::checkpoint::{CheckpointSlot, CheckpointVersion};
 use dagmar_storage::markers::MarkerDir;
 use dagmar_storage::tree::Tree;
@@ -37,8 +35,6 @@ use super::workspaces::{Workspaces, is_staging_failure, is_transient};
 use super::{Attempt, Stages, spawn_stage_thread};
 use crate::error_text::error_text;
 
-/// The code identity of an attempt that has continued what other code may have begun.
-const RESTORED_IDENTITY: &str = "checkpoint";
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// For a request that nobody waits for, so that it is tried only once.
@@ -169,7 +165,8 @@ impl Workspaces {
         };
 
         if let Some(origin) = attempt.checkpoint.origin() {
-            let identity = code_identity::output(RESTORED_IDENTITY, &format!("lease {origin}"));
+            let identity =
+                code_identity::output(code_identity::CHECKPOINT, &format!("lease {origin}"));
             outcome.outputs.retain(|output| output.key != identity.key);
             insert_output(outcome, identity);
         }
@@ -308,13 +305,6 @@ impl Workspaces {
             }
         }
     }
-}
-
-/// Whether the last attempt of a step has continued from a checkpoint.
-pub fn has_restored_checkpoint(step: &NodeRecord) -> bool {
-    step.outputs
-        .iter()
-        .any(|(key, _)| OutputKind::CodeIdentity.name_in(key) == Some(RESTORED_IDENTITY))
 }
 
 /// Starts the thread that saves checkpoints periodically, unless it runs already.
