@@ -590,13 +590,13 @@ tests:
   - name: DagmarPipelineBlocked
     interval: 1m
     input_series:
-      - series: 'dagmar_pipeline_blocked{pipeline="etl", instance="c1"}'
+      - series: 'dagmar_pipeline_blocked{dagmar_namespace="ml", pipeline="etl", instance="c1"}'
         values: 1x6
     promql_expr_test:
       - expr: count without (alertstate) (ALERTS{alertstate="firing"})
         eval_time: 6m
         exp_samples:
-          - labels: '{alertname="DagmarPipelineBlocked", severity="warning", pipeline="etl"}'
+          - labels: '{alertname="DagmarPipelineBlocked", severity="warning", dagmar_namespace="ml", pipeline="etl"}'
             value: 1
 
   - name: DagmarPipelineFailing

@@ -376,7 +376,7 @@ groups:
   - name: dagmar-pipelines
     rules:
       - alert: DagmarPipelineBlocked
-        expr: max by (cluster, namespace, pipeline) (dagmar_pipeline_blocked)
+        expr: max by (cluster, dagmar_namespace, pipeline) (dagmar_pipeline_blocked)
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -385,10 +385,10 @@ groups:
 
       - alert: DagmarPipelineFailing
         expr: |
-          max by (cluster, namespace, pipeline) (dagmar_pipeline_last_failure_timestamp_seconds)
+          max by (cluster, dagmar_namespace, pipeline) (dagmar_pipeline_last_failure_timestamp_seconds)
           unless (
-            max by (cluster, namespace, pipeline) (dagmar_pipeline_last_success_timestamp_seconds)
-            >= max by (cluster, namespace, pipeline) (dagmar_pipeline_last_failure_timestamp_seconds)
+            max by (cluster, dagmar_namespace, pipeline) (dagmar_pipeline_last_success_timestamp_seconds)
+            >= max by (cluster, dagmar_namespace, pipeline) (dagmar_pipeline_last_failure_timestamp_seconds)
           )
         labels: {severity: info}
         annotations:

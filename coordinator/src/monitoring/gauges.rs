@@ -388,7 +388,7 @@ fn pipelines(
             if let Some(value) = value(pipeline) {
                 out.sample(
                     &[
-                        ("namespace", &pipeline.namespace.to_field()),
+                        ("dagmar_namespace", &pipeline.namespace.to_field()),
                         ("pipeline", &pipeline.name),
                     ],
                     value,
@@ -461,6 +461,19 @@ mod tests {
             r#"dagmar_queue_steps{cpus="2"} 1"#,
         ];
         assert_eq!(samples(|out| queue(out, &[demanding, simple])), expected);
+    }
+
+    #[test]
+    fn pipelines_leave_the_label_namespace_to_kubernetes() {
+        let pipeline = PipelineResults {
+            namespace: Namespace::parse("ml").unwrap(),
+            name: "etl".into(),
+            results: LatestResults::default(),
+        };
+        assert_eq!(
+            samples(|out| pipelines(out, &[pipeline], |_, _| true)),
+            [r#"dagmar_pipeline_blocked{dagmar_namespace="ml",pipeline="etl"} 1"#]
+        );
     }
 
     #[test]
