@@ -366,7 +366,7 @@ fn verify_retry_policy(task: &Task) -> Result<(), &'static str> {
         return Err("the number of attempts is out of range");
     }
     if let Some(backoff) = task.backoff
-        && (backoff.initial > backoff.max || backoff.max == Span(0))
+        && (backoff.initial == Span(0) || backoff.initial > backoff.max)
     {
         return Err("the initial backoff is zero or exceeds the maximum");
     }

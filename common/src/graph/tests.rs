@@ -385,6 +385,15 @@ fn every_rule_of_the_tables_is_checked() {
             "task 0: the number of attempts is out of range",
         ),
         (
+            |g| {
+                g.tasks[0].backoff = Some(Backoff {
+                    initial: Span(0),
+                    max: Span(1),
+                });
+            },
+            "task 0: the initial backoff is zero or exceeds the maximum",
+        ),
+        (
             |g| g.tasks[0].resources.cpu_millis = 0,
             "task 0: the CPU request is zero",
         ),
