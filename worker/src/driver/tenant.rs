@@ -576,6 +576,7 @@ impl Tenant {
             Ok(runner) => {
                 self.mailbox
                     .set_supervisor(runner.supervisor.mark().clone());
+                runner.inherit_deadline(&self.runner);
                 self.runner = runner;
                 self.needs_supervisor = false;
             }

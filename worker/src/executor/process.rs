@@ -15,6 +15,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -90,6 +91,8 @@ pub struct TrialRunner {
     follows_crash: bool,
     /// The supervisor was started by an earlier daemon.
     is_adopted: bool,
+    /// The latest deadline of exclusive tasks, or 0.
+    deadline_us: AtomicU64,
 }
 
 /// What a trial runs, and where.
@@ -235,6 +238,7 @@ impl TrialRunner {
             leftovers,
             adopted,
             is_adopted: false,
+            deadline_us: AtomicU64::new(0),
             follows_crash: false,
         })
     }
@@ -761,7 +765,14 @@ impl TrialRunner {
 
     /// Moves the time at which the supervisor ends exclusive tasks.
     pub fn set_deadline(&self, deadline: BootTime) {
+        self.deadline_us.fetch_max(deadline.0, Ordering::Relaxed);
         self.send_all([Request::Deadline { at_us: deadline.0 }]);
+    }
+
+    /// Takes over the deadline of the runner that this one replaces. The agent announces each
+    /// deadline only once, and a supervisor without one returns every exclusive trial.
+    pub fn inherit_deadline(&self, replaced: &TrialRunner) {
+        self.set_deadline(BootTime(replaced.deadline_us.load(Ordering::Relaxed)));
     }
 
     /// Call it regularly, so that old kills are not blamed on a trial.

@@ -531,6 +531,20 @@ pub fn an_exclusive_trial_is_returned_at_its_deadline() {
     assert!(fixture.returned(3));
 }
 
+pub fn a_new_supervisor_inherits_the_deadline() {
+    let replaced = Fixture::new();
+    let deadline = BootTime(clock::boot_us() + 600 * SECOND_US);
+    replaced.executor().set_deadline(deadline);
+
+    let supervisor = SupervisorFixture::new(TIMEOUT);
+    let mut fixture = Fixture::with(|config| config.on_disconnect = supervisor.on_disconnect());
+    fixture.executor().inherit_deadline(replaced.executor());
+    fixture.run(&[exclusive(script(1, "touch began"))]);
+    fixture.outcome(1);
+    assert!(fixture.file("began").exists());
+    fixture.executor().shut_down();
+}
+
 fn exclusive(mut start: StartTrial) -> StartTrial {
     let care = ExecutionGuarantees {
         exclusive: true,
