@@ -491,7 +491,7 @@ fn output_of_expired_runs_is_deleted_from_workers() {
     cluster.settings.keep_runs = Some("0s".to_owned());
     cluster.start_coordinator();
     wait_until("the output is gone", || {
-        cluster.project.list("w/logs").is_empty().then_some(())
+        (cluster.project.list("w/logs") == ["last-removed"]).then_some(())
     });
     assert_eq!(cluster.dagmar(&["ls", "-q"]).out, "");
 }

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogRange;
+use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::log_segments::chunk::{self, ChunkBuilder};
 use dagmar_storage::log_segments::{
     LogSegmentError, redact, segment_path, segments_in, visit_chunks,
@@ -37,6 +38,9 @@ const SEGMENT_BYTES: u64 = 64 << 20;
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 /// How many ended attempts with metrics are remembered.
 const RECENT_ATTEMPTS_MAX: usize = 4_096;
+/// Keeps the number of the newest segment after its removal. Coordinators may still have their
+/// copies, so the next daemon must not use a number again.
+const LAST_REMOVED_FILE: &str = "last-removed";
 
 /// The writer of segments, which also reads output that is not written yet.
 pub struct LogStore {
@@ -114,7 +118,7 @@ impl LogStore {
         let last = segments_in(directory)?.last().copied().unwrap_or(0);
         let inner = Inner {
             directory: directory.to_owned(),
-            current: last + 1,
+            current: last.max(last_removed(directory)?) + 1,
             open: HashMap::new(),
             attempts: HashMap::new(),
             recent: BTreeMap::new(),
@@ -644,6 +648,26 @@ impl LiveLogPage {
     }
 }
 
+fn last_removed(directory: &Path) -> io::Result<u32> {
+    let path = directory.join(LAST_REMOVED_FILE);
+    match fs::read_to_string(&path) {
+        Ok(text) => text
+            .parse()
+            .map_err(|error| io::Error::other(format!("{} is damaged: {error}", path.display()))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+        Err(error) => Err(error),
+    }
+}
+
+fn note_removed(directory: &Path, number: u32) -> io::Result<()> {
+    // A long attempt keeps its segment until after later ones are gone.
+    if number > last_removed(directory)? {
+        let path = directory.join(LAST_REMOVED_FILE);
+        AtomicFile::write(&path, number.to_string().as_bytes(), Durability::Full)?;
+    }
+    Ok(())
+}
+
 /// Finds or creates the segment for a new attempt.
 fn open_for_attempt(
     directory: &Path,
@@ -695,10 +719,14 @@ impl LogStore {
     /// Removes segments that were last written before this time.
     pub fn remove_before(&self, time: SystemTime) -> io::Result<()> {
         let mut inner = lock(&self.inner);
-        for number in segments_in(&inner.directory)? {
+        let numbers = segments_in(&inner.directory)?;
+        for &number in &numbers {
             let path = segment_path(&inner.directory, number);
             let is_old = fs::metadata(&path)?.modified()? < time;
             if is_old && !inner.open.get(&number).is_some_and(Segment::is_in_use) {
+                if numbers.last() == Some(&number) {
+                    note_removed(&inner.directory, number)?;
+                }
                 inner.open.remove(&number);
                 // Do not reuse the number. A coordinator remembers the old segment's length, and
                 // the upload would resume from there.

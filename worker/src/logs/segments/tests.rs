@@ -430,3 +430,18 @@ fn metrics_are_not_output() {
     assert_eq!(finished.last_lines, "one line");
     assert_eq!(segments.locate_metrics(fence), finished.location);
 }
+
+#[test]
+fn the_next_daemon_does_not_reuse_the_numbers_of_removed_segments() {
+    let directory = TempDir::new().unwrap();
+    let later = SystemTime::now() + Duration::from_secs(60);
+    for number in 1..=3 {
+        let segments = LogStore::open(directory.path()).unwrap();
+        segments.start(Fence(1));
+        segments.append(Fence(1), text(LogStream::Stdout, b"line"));
+        segments.finish(Fence(1), 0, false);
+        segments.flush();
+        assert_eq!(segments_in(directory.path()).unwrap(), [number]);
+        segments.remove_before(later).unwrap();
+    }
+}
