@@ -2420,6 +2420,10 @@ export interface components {
             clientPython?: components["schemas"]["ClientPython"];
             /** @description The files of its snapshots that changed in the working tree while the run was live. */
             projectEdits?: components["schemas"]["ProjectEdit"][];
+            /** @description Set by the coordinator: the roots of the checkpoints that this generation must not restore, by dot path. */
+            outdatedCheckpoints?: {
+                [key: string]: components["schemas"]["Digest"];
+            };
         };
         /** @description The deployed pipeline to which a run belongs, and what triggered the run. */
         RunDeployment: {
