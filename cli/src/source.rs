@@ -30,14 +30,14 @@ pub fn read_stdin() -> Result<String, Error> {
     })
 }
 
-/// The pipeline of one step that an argument such as `report:load` or `report.ipynb` stands for.
+/// The pipeline of one step that `report.ipynb` or a function of an installed module stands for.
 pub fn function(session: &BaseSession, argument: &Path) -> Option<InlinePipeline> {
     let is_notebook = argument
         .extension()
         .is_some_and(|extension| extension == "ipynb");
     // Any other file is a pipeline, even if its name looks like a function.
-    let is_pipeline = PipelineFile::python(argument).is_some()
-        || session.project.working_dir().join(argument).exists();
+    let is_pipeline =
+        program(argument).is_some() || session.project.working_dir().join(argument).exists();
     if is_pipeline && !is_notebook {
         return None;
     }
@@ -49,8 +49,13 @@ pub fn is_file(argument: &Path) -> bool {
     parse(argument).path().is_file()
 }
 
+/// Only loading a program shows whether a name in it is a pipeline, a task or a plain function.
+fn program(argument: &Path) -> Option<PipelineFile> {
+    PipelineFile::python(argument).or_else(|| PipelineFile::python_module(argument))
+}
+
 fn parse(argument: &Path) -> PipelineFile {
-    PipelineFile::python(argument).unwrap_or_else(|| PipelineFile::at(argument))
+    program(argument).unwrap_or_else(|| PipelineFile::at(argument))
 }
 
 /// Collects the pipeline and all sources of parameters. `verb` is the command, for hints.

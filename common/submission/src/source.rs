@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::context::PythonPipeline;
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::ProjectDefaults;
+use dagmar_common::graph::{ProjectDefaults, PythonFunction};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES, name_after_prefix};
 use dagmar_common::project_path;
@@ -68,6 +68,36 @@ impl PipelineFile {
             ..PythonPipeline::default()
         });
         path.ends_with(".py").then(|| PipelineFile {
+            python,
+            ..PipelineFile::at(path)
+        })
+    }
+
+    /// Parses `package.flow:train`, if the current directory or its `src` has that module.
+    pub fn python_module(argument: &Path) -> Option<Self> {
+        let text = argument.to_str()?;
+        let (module, name) = text.split_once(':')?;
+        if !PythonFunction::is_path(text) || argument.exists() {
+            return None;
+        }
+
+        // As for an import, a package comes before a module of the same name.
+        let stem = module.replace('.', "/");
+        let path = ["", "src/"]
+            .into_iter()
+            .flat_map(|dir| {
+                [
+                    format!("{dir}{stem}/__init__.py"),
+                    format!("{dir}{stem}.py"),
+                ]
+            })
+            .find(|path| Path::new(path).is_file())?;
+        let python = Some(PythonPipeline {
+            name: name.to_owned(),
+            module: module.to_owned(),
+            ..PythonPipeline::default()
+        });
+        Some(PipelineFile {
             python,
             ..PipelineFile::at(path)
         })

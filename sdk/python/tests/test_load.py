@@ -124,6 +124,17 @@ def test_a_task_keeps_its_options_and_its_result(project: Project) -> None:
     assert document["steps"]["fit"]["x-written-at"] == "flow.py:5"
 
 
+@pytest.mark.parametrize(
+    ("file", "module"),
+    [("flow.py", "flow"), ("jobs/__init__.py", "jobs"), ("src/jobs/flow.py", "jobs.flow")],
+)
+def test_a_task_can_be_named_by_its_module(project: Project, file: str, module: str) -> None:
+    project.write("src/jobs/__init__.py")
+    project.write(file, TASKS)
+    project.dagmar("run", f"{module}:Scale", "-p", "factor=4", "--run-id", "r")
+    assert dg.Run("r").result == "8 m"
+
+
 def test_a_plain_function_is_one_step_and_is_not_called(project: Project) -> None:
     project.write("flow.py", "class Pipeline: ...\ndef fit():\n    raise ValueError(Pipeline())")
     reply = load(project, "flow.py", name="fit")
