@@ -21,6 +21,7 @@ mod golden_tests;
 pub mod hash_memo;
 mod item_catalog;
 mod load_budget;
+pub mod local_packages;
 pub mod log_segments;
 pub mod markers;
 pub mod metered;

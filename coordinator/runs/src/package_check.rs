@@ -9,6 +9,7 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use dagmar_common::data::{FileContent, FileLocation, display_path};
 use dagmar_common::error::Error;
@@ -18,6 +19,7 @@ use dagmar_common::record::NodeRecord;
 use dagmar_common::script_metadata;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::retry::{FileChange, PlanReason};
+use dagmar_storage::local_packages::{CopiedPackages, sources_in_tree, sources_on_disk};
 use dagmar_storage::package_files::{
     self, INCLUDES_MAX, LIST_BYTES_MAX, UV_LOCK, UV_PROJECT_FILES,
 };
@@ -36,10 +38,31 @@ pub(crate) struct PackageCheck<'a> {
     snapshot: Option<&'a Tree>,
     /// None on a cluster.
     working_tree: Option<&'a Path>,
-    /// By the file that `python` names: all files of the environment.
-    files: HashMap<PathBuf, BTreeSet<PathBuf>>,
+    files: HashMap<EnvironmentKey, Rc<EnvironmentFiles>>,
     /// By the hash of a script: that of its header.
     headers: HashMap<Digest, Digest>,
+}
+
+/// What steps with the same [`EnvironmentFiles`] have in common.
+#[derive(PartialEq, Eq, Hash)]
+struct EnvironmentKey {
+    /// The file that `python` names.
+    named: Option<PathBuf>,
+    packages: Vec<String>,
+    base: PathBuf,
+    earlier_snapshot: Option<Digest>,
+}
+
+#[derive(Default)]
+struct EnvironmentFiles {
+    /// The files that declare the packages.
+    lists: BTreeSet<PathBuf>,
+    /// The files of the packages that were copied from a path. A trace has only their copies.
+    sources: BTreeSet<PathBuf>,
+    /// The first source that differs between the snapshots.
+    changed_source: Option<PathBuf>,
+    /// Of the sources that no snapshot has, the one that was touched last.
+    newest_source: Option<PathBuf>,
 }
 
 impl<'a> PackageCheck<'a> {
@@ -59,30 +82,160 @@ impl<'a> PackageCheck<'a> {
         }
     }
 
-    /// The changes to the file that `python` names, and to those that belong to it.
+    /// The changes to the files that declare the packages of a task, and to its local packages.
     pub fn compare(&mut self, step: &NodeRecord, task: &Task) -> Result<Vec<PlanReason>, Error> {
-        let Some(named) = package_files::named_by(task) else {
+        let Some(python) = &task.environment.python else {
             return Ok(Vec::new());
         };
-        if !self.files.contains_key(&named) {
-            let files = self.list(without_dots(&named))?;
-            self.files.insert(named.clone(), files);
-        }
         let run = self.run;
+        let files = self.files_of(EnvironmentKey {
+            named: package_files::named_by(task),
+            packages: python.packages.clone(),
+            base: PathBuf::from(&task.environment.base_dir),
+            earlier_snapshot: run.snapshot_of(step),
+        })?;
         let edits = run.record.context.edits_of(step);
 
         let mut reasons = Vec::new();
-        for file in self.files[&named].clone() {
-            let path = display_path(&file);
-            if let Some(change) = self.change_of(&file, step)? {
+        for file in &files.lists {
+            if let Some(change) = self.change_of(file, step)? {
+                let path = display_path(file);
                 reasons.push(PlanReason::FileChanged { path, change });
-            } else if edits.iter().any(|edit| edit.covers(&file)) {
-                reasons.push(PlanReason::NotCacheable(format!(
-                    "{path} changed during the run"
-                )));
+            } else if edits.iter().any(|edit| edit.covers(file)) {
+                reasons.push(edited_during_run(file));
             }
         }
+        if reasons.is_empty() {
+            reasons.extend(self.compare_sources(&files, step)?);
+        }
         Ok(reasons)
+    }
+
+    /// One reason is enough for packages, which can have thousands of files.
+    fn compare_sources(
+        &mut self,
+        files: &EnvironmentFiles,
+        step: &NodeRecord,
+    ) -> Result<Option<PlanReason>, Error> {
+        if let Some(file) = &files.changed_source {
+            // Even a source with an unchanged script header is modified.
+            let change = self.change_of(file, step)?.unwrap_or(FileChange::Modified);
+            let path = display_path(file);
+            return Ok(Some(PlanReason::FileChanged { path, change }));
+        }
+        if let Some(file) = &files.newest_source
+            && let Some(change) = self.change_of(file, step)?
+        {
+            let path = display_path(file);
+            return Ok(Some(PlanReason::FileChanged { path, change }));
+        }
+        for edit in self.run.record.context.edits_of(step) {
+            if let Some(file) = files.sources.iter().find(|file| edit.covers(file)) {
+                return Ok(Some(edited_during_run(file)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn files_of(&mut self, key: EnvironmentKey) -> Result<Rc<EnvironmentFiles>, Error> {
+        if let Some(known) = self.files.get(&key) {
+            return Ok(Rc::clone(known));
+        }
+        let mut files = EnvironmentFiles::default();
+        if let Some(named) = &key.named {
+            files.lists = self.list(without_dots(named))?;
+        }
+
+        let earlier = self.earlier_snapshots.get(key.earlier_snapshot)?;
+        let snapshots = earlier.as_deref().zip(self.snapshot);
+        let mut unrecorded = Vec::new();
+        for package in self.copied_packages(&key, &files.lists)? {
+            let mut recorded = Vec::new();
+            if let Some((old, new)) = snapshots {
+                recorded.extend(sources_in_tree(old, &package));
+                recorded.extend(sources_in_tree(new, &package));
+            }
+            if recorded.is_empty() {
+                unrecorded.extend(self.unrecorded_sources(&package));
+            }
+            files.sources.extend(recorded);
+        }
+
+        if let Some((old, new)) = snapshots {
+            let changed = files
+                .sources
+                .iter()
+                .find(|file| hash_in(old, file) != hash_in(new, file));
+            files.changed_source = changed.cloned();
+        }
+        files.newest_source = unrecorded
+            .into_iter()
+            .max_by_key(|file| self.touched_at(file));
+
+        let files = Rc::new(files);
+        self.files.insert(key, Rc::clone(&files));
+        Ok(files)
+    }
+
+    fn copied_packages(
+        &self,
+        key: &EnvironmentKey,
+        lists: &BTreeSet<PathBuf>,
+    ) -> Result<BTreeSet<PathBuf>, Error> {
+        let copied = CopiedPackages {
+            base: &key.base,
+            is_project_copied: self.run.record.context.code_snapshot.is_some(),
+        };
+        let mut packages = BTreeSet::new();
+        let mut add = |path: PathBuf| {
+            let path = without_dots(&path);
+            if packages.len() < INCLUDES_MAX && self.exists(&path) {
+                packages.insert(path);
+            }
+        };
+
+        for path in key
+            .packages
+            .iter()
+            .filter_map(|line| copied.in_requirement(line))
+        {
+            add(path);
+        }
+        let mut bytes_read = 0;
+        for list in lists {
+            // The lockfile repeats the paths of the files beside it.
+            if UV_PROJECT_FILES.iter().any(|name| list.ends_with(name)) {
+                continue;
+            }
+            let text = self.current_text(list)?.unwrap_or_default();
+            copied.in_file(list, &text, &mut add);
+            bytes_read += text.len() as u64;
+            if bytes_read > LIST_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(packages)
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        if let Some(tree) = self.snapshot
+            && let Some(target) = tree.follow_links(path)
+            && !tree.below(&target).is_empty()
+        {
+            return true;
+        }
+        self.touched_at(path).is_some()
+    }
+
+    /// The files of a package that is ignored or outside the project. An archive is its own file.
+    fn unrecorded_sources(&self, package: &Path) -> Vec<PathBuf> {
+        match self
+            .working_tree
+            .map(|root| sources_on_disk(&root.join(package)))
+        {
+            Some(Ok(sources)) => sources.iter().map(|source| package.join(source)).collect(),
+            _ => vec![package.to_owned()],
+        }
     }
 
     fn list(&self, named: PathBuf) -> Result<BTreeSet<PathBuf>, Error> {
@@ -138,10 +291,12 @@ impl<'a> PackageCheck<'a> {
 
     /// No snapshot has a file that is ignored or outside the project, so only its time is known.
     fn was_touched_since(&self, file: &Path, time: WallTime) -> bool {
-        let Some(Ok(metadata)) = self.working_tree.map(|root| fs::metadata(root.join(file))) else {
-            return false;
-        };
-        metadata.ctime() * 1_000_000 + metadata.ctime_nsec() / 1_000 > time.0
+        self.touched_at(file).is_some_and(|micros| micros > time.0)
+    }
+
+    fn touched_at(&self, file: &Path) -> Option<i64> {
+        let metadata = fs::metadata(self.working_tree?.join(file)).ok()?;
+        Some(metadata.ctime() * 1_000_000 + metadata.ctime_nsec() / 1_000)
     }
 
     /// The hash of the whole script if its header cannot be read.
@@ -178,4 +333,12 @@ impl<'a> PackageCheck<'a> {
         let bytes = if_available(ContentReader::new(self.blobs).read(content))?;
         Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
+}
+
+fn hash_in(snapshot: &Tree, file: &Path) -> Option<Digest> {
+    Some(snapshot.resolve_file(file)?.hash)
+}
+
+fn edited_during_run(file: &Path) -> PlanReason {
+    PlanReason::NotCacheable(format!("{} changed during the run", display_path(file)))
 }

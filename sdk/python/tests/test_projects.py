@@ -130,3 +130,30 @@ def test_a_run_warns_about_imported_packages_that_differ(project: Project) -> No
         assert "unused" not in output.stderr
     assert "warning" not in project.dagmar("run", "flow.py").stderr
     assert "warning" not in project.python("flow.py", sys.executable, env=env).stderr
+
+
+@pytest.mark.parametrize("package", ["./lib", "../outside"])
+def test_an_edit_of_a_package_from_a_path_runs_its_steps_again(
+    project: Project, monkeypatch: pytest.MonkeyPatch, package: str
+) -> None:
+    installer = '#!/bin/sh\n[ "$1" != venv ] || python3 -m venv --without-pip "$3"\n'
+    project.write("../bin/uv", installer, executable=True)
+    monkeypatch.setenv("PATH", str(project / "../bin"), prepend=":")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(project / "../cache"))
+    project.write("requirements.txt", package)
+    project.write(f"{package}/model/__init__.py", "RATE = 1")
+    pipeline = """
+        python: {requirements: requirements.txt}
+        steps:
+          a: {command: printf x >> ../count}
+          b: {command: exit 1, needs: [a]}
+    """
+    project.run(pipeline, expect=1)
+
+    project.write(f"{package}/build/model.py")
+    project.dagmar("retry", "r", expect=1)
+    assert project.read("../count") == "x"
+
+    project.write(f"{package}/model/__init__.py", "RATE = 2")
+    project.dagmar("retry", "r", expect=1)
+    assert project.read("../count") == "xx"
