@@ -87,7 +87,10 @@ impl Workspaces {
         };
         let attempt = self.attempts.register(start);
         match self.unpack_checkpoint(start, root) {
-            Ok(Some(restored)) => {
+            Ok(Some(mut restored)) => {
+                // After `send`, the origin is a fence of another engine. If it is ahead of ours, it
+                // would keep the attempts here from continuing each other's metrics.
+                restored.origin = restored.origin.min(start.fence);
                 attempt.checkpoint.set_restored(restored);
                 self.checkpoints.announce(start.fence);
                 return Ok(());

@@ -103,23 +103,14 @@ fn an_unused_directory_touches_no_store() {
 }
 
 #[test]
-fn an_outdated_checkpoint_is_not_restored_while_it_is_still_stored() {
+fn a_checkpoint_from_an_engine_with_higher_fences_begins_at_its_first_attempt_here() {
     let dir = TempDir::new().unwrap();
     let stages = stages(&dir);
-    let workspaces = &stages.workspaces;
-    let file = begin(&stages, 1).join("x");
-    fs::write(&file, "1").unwrap();
-    workspaces.save_running_checkpoints();
-    workspaces.attempts.release(Fence(1));
+    fs::write(begin(&stages, 50).join("x"), "1").unwrap();
+    stages.workspaces.save_running_checkpoints();
+    stages.workspaces.attempts.release(Fence(50));
 
-    let mut start = trial(2);
-    start.outdated_checkpoint = workspaces.current_checkpoint(&start).unwrap();
-    assert!(start.outdated_checkpoint.is_some());
-    workspaces.restore_checkpoint(&start).unwrap();
-    stages
-        .attempts()
-        .begin(&start, &mut Variables::default())
-        .unwrap();
-    assert!(!file.exists());
-    assert_eq!(workspaces.current_checkpoint(&start).unwrap(), None);
+    begin(&stages, 2);
+    let attempt = stages.workspaces.attempts.get(Fence(2)).unwrap();
+    assert_eq!(attempt.checkpoint.origin(), Some(Fence(2)));
 }
