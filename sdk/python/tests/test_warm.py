@@ -272,6 +272,23 @@ def test_steps_start_cold_if_a_package_cannot_be_shared(
     project.wait_until_idle()
 
 
+def test_known_modules_get_the_directory_of_each_copy(project: Project) -> None:
+    project.write("../site-packages/rich.py", "import os\n_IMPORT_CWD = os.getcwd()")
+    project.write(
+        "probe.py",
+        """
+        import os, rich
+        from multiprocessing.process import ORIGINAL_DIR
+        from steps import is_forked
+        def check(): print(is_forked(), rich._IMPORT_CWD == ORIGINAL_DIR == os.getcwd())
+        """,
+    )
+    steps = {"check": call("probe.check")}
+    env = {"PYTHONPATH": str(project.root.parent / "site-packages")}
+    project.run(warm_pipeline(steps, warm=["rich", "multiprocessing"], env=env), "--isolated")
+    assert project.logs("check") == "True True\n"
+
+
 class TestInterpreterShim:
     """The interpreter is a script whose behavior depends on the working directory."""
 

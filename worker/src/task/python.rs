@@ -105,6 +105,7 @@ const PACKAGE: &[(&str, &str)] = &package![
     "runtime/forkserver/main.py",
     "runtime/forkserver/reseed.py",
     "runtime/forkserver/server.py",
+    "runtime/forkserver/start_directory.py",
     "runtime/forkserver/warmup.py",
     "runtime/libraries.py",
     "runtime/main.py",

@@ -18,6 +18,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from dagmar.runtime import libraries, parameters, runner
+from dagmar.runtime.forkserver import start_directory
 
 if TYPE_CHECKING:
     from dagmar.runtime.forkserver.import_guard import ImportGuard
@@ -165,6 +166,7 @@ def run(fds: list[int], state: ProcessState, guard: ImportGuard | None) -> int:
         _exit(1)
     if guard:
         guard.invocation = directory, argv
+        start_directory.update()
     _, *sys.argv = b"\0".join(argv).decode(*parameters.FS_CODEC).split("\0")
     try:
         runner.main()

@@ -12,7 +12,7 @@ import sys
 from typing import Any
 
 from dagmar.runtime import libraries
-from dagmar.runtime.forkserver import child
+from dagmar.runtime.forkserver import child, start_directory
 
 #: Devices that children can share.
 _SHAREABLE_FILES = ("/dev/null", "/dev/urandom", "/dev/random")
@@ -52,6 +52,8 @@ def captured_directory() -> str:
     for name, module in list(sys.modules.items()):
         if libraries.is_installed(libraries.module_file(module)):
             for key, value in list(vars(module).items()):
+                if (name, key) in start_directory.KNOWN:
+                    continue
                 path = f"{value}{os.sep}" if type(value) in path_types else ""
                 if path.startswith(cwd) and not path.startswith(libraries.PACKAGE_DIR):
                     return f"`{name}.{key}` stores the working directory at import time"

@@ -1,0 +1,24 @@
+"""Variables in which well-known modules store the working directory when they are imported.
+
+A child gives them the values that its own import would have. That is right only for a variable
+from which the import derives nothing else, so any other one stays a hazard.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+#: By module and variable: the path below the working directory.
+KNOWN: dict[tuple[str, str], tuple[str, ...]] = {
+    ("multiprocessing.process", "ORIGINAL_DIR"): (),
+    ("rich", "_IMPORT_CWD"): (),
+    ("transformers.utils.auto_docstring", "PATH_TO_TRANSFORMERS"): ("src", "transformers"),
+}
+
+
+def update() -> None:
+    for (name, variable), below in KNOWN.items():
+        module = sys.modules.get(name)
+        if stored := getattr(module, variable, None):
+            setattr(module, variable, type(stored)(os.path.join(os.getcwd(), *below)))
