@@ -28,7 +28,7 @@ use crate::embedded::{EmbeddedCluster, OpenMode};
 use crate::live_directory::LiveRun;
 use crate::recorded_code::{CodeWatch, RecordedCode};
 use crate::stamp::Stamp;
-use crate::{Project, archiving, signals};
+use crate::{Project, archiving, python_path, signals};
 
 /// How many suffixes are tried for a generated name that is taken.
 const SUFFIXES_MAX: u32 = 1_000;
@@ -49,6 +49,8 @@ pub(crate) fn launch(
 ) -> Result<StartedRun, Error> {
     let project = &directory.project;
     let submission = &mut launch.submission;
+    python_path::check_inherited(directory, &submission.graph, &submission.context)?;
+
     let live = match launch.import {
         Some(ImportedSteps {
             generation: generation @ 1..,

@@ -1,18 +1,64 @@
 //! Makes Python import the project's packages from a fresh directory, although `pip install -e` or
-//! `PYTHONPATH` point to the working tree.
-//!
-//! The fresh directory has the recorded code of a reproduction or a retry. Without this, its steps
-//! would import today's code. An entry such as `/home/a/project/src` is replaced by `src` in the
-//! fresh directory, and editable packages are shadowed through `PYTHONPATH`.
+//! `PYTHONPATH` point to the working tree. Where each step has its own copy, such a `PYTHONPATH` is
+//! refused.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{env, fs};
 
+use dagmar_common::context::RunContext;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{self, Task};
+use dagmar_storage::tree::Tree;
+use dagmar_submission::code_snapshot::python_path_error;
 use dagmar_worker::executor::process::ExecutorConfig;
 
+use crate::StandaloneBackend;
+
 const VARIABLE: &str = "PYTHONPATH";
+
+/// Refuses an inherited `PYTHONPATH` with which isolated steps would import from the working tree.
+pub(crate) fn check_inherited(
+    directory: &StandaloneBackend,
+    graph: &[u8],
+    context: &RunContext,
+) -> Result<(), Error> {
+    let Some(root) = context.code_snapshot else {
+        return Ok(());
+    };
+    let Ok(working_tree) = directory.project.root().canonicalize() else {
+        return Ok(());
+    };
+
+    for entry in paths_in(&env::var_os(VARIABLE).unwrap_or_default()) {
+        let Some(inside) = path_inside(&entry, &working_tree) else {
+            continue;
+        };
+        // Steps may use what is not copied, such as the packages of a virtual environment.
+        if Tree::load_root(directory, root)?.below(&inside).is_empty() {
+            continue;
+        }
+        let graph =
+            graph::decode(graph).map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
+        for task in &graph.tasks {
+            if inherits_path(task) {
+                return Err(python_path_error(
+                    &entry.to_string_lossy(),
+                    &inside,
+                    &context.base_dir,
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn inherits_path(task: &Task) -> bool {
+    let environment = &task.environment;
+    let has_own = environment.env.iter().any(|(name, _)| name == VARIABLE);
+    !has_own && environment.pass_env.is_none() && environment.container.is_none()
+}
 
 /// Makes steps import from their own directory what they would import from the working tree.
 pub(crate) fn redirect(config: &mut ExecutorConfig, working_tree: &Path) {
@@ -51,14 +97,18 @@ fn redirected(
 
 /// The copy in `directory` of a directory in the canonical `working_tree`, if it exists.
 fn counterpart(path: &Path, working_tree: &Path, directory: &Path) -> Option<PathBuf> {
-    // A relative entry already starts at the step's own directory.
+    let relative = path_inside(path, working_tree)?;
+    let copy: PathBuf = directory.join(relative).components().collect();
+    copy.is_dir().then_some(copy)
+}
+
+/// Where an absolute path leads in the canonical `working_tree`.
+fn path_inside(path: &Path, working_tree: &Path) -> Option<PathBuf> {
     if !path.is_absolute() {
         return None;
     }
     let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let relative = resolved.strip_prefix(working_tree).ok()?;
-    let copy: PathBuf = directory.join(relative).components().collect();
-    copy.is_dir().then_some(copy)
+    Some(resolved.strip_prefix(working_tree).ok()?.to_owned())
 }
 
 /// The source directories of the editable packages of the first Python in `PATH`.

@@ -67,10 +67,15 @@ impl RecordedCode {
             context: record.context,
             graph,
         };
+        let continues =
+            matches!(command, FirstCommand::Resume) && record.status == RunStatus::Running;
+        if continues {
+            crate::python_path::check_inherited(directory, &code.graph, &code.context)?;
+        }
         if runs_in_working_tree(&code.context) {
             apply(live.dir(), &mut code.context)?;
             check_interrupted(directory, live.run(), &code.graph, &mut code.context);
-            if matches!(command, FirstCommand::Resume) && record.status == RunStatus::Running {
+            if continues {
                 replace_snapshot(directory, &code.graph, &mut code.context)?;
             }
             let saved = save(live.dir(), &code.context);

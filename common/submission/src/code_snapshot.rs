@@ -64,22 +64,9 @@ impl CodeSnapshot {
     fn check_python_path(&self, graph: &Graph, base_dir: &str) -> Result<(), Error> {
         let passed = graph.passed_variables().unwrap_or_default();
         for entry in passed.value("PYTHONPATH").unwrap_or_default().split(':') {
-            let Some(inside) = self.copy_of(Path::new(entry)) else {
-                continue;
-            };
-            let mut relative = project_path::from_directory(base_dir, &inside.to_string_lossy());
-            if relative.is_empty() {
-                relative.push('.');
+            if let Some(inside) = self.copy_of(Path::new(entry)) {
+                return Err(python_path_error(entry, &inside, base_dir));
             }
-
-            let message = "`pass_env` passes a PYTHONPATH that points into the working tree";
-            return Err(Error::new(Code::Usage, message)
-                .with_detail("steps run in a copy of the project, and would not import its code")
-                .with_help(format!(
-                    "in PYTHONPATH, replace {} with the path from the step's directory: {}",
-                    shell_quote(entry),
-                    shell_quote(&relative)
-                )));
         }
         Ok(())
     }
@@ -204,6 +191,21 @@ impl CodeSnapshot {
             )
         })
     }
+}
+
+/// For an `entry` of `PYTHONPATH` that names the original of the path `inside` a snapshot.
+pub fn python_path_error(entry: &str, inside: &Path, base_dir: &str) -> Error {
+    let mut relative = project_path::from_directory(base_dir, &inside.to_string_lossy());
+    if relative.is_empty() {
+        relative.push('.');
+    }
+    Error::new(Code::Usage, "PYTHONPATH points into the working tree")
+        .with_detail("steps run in a copy of the project, and would not import its code")
+        .with_help(format!(
+            "in PYTHONPATH, replace {} with the path from the step's directory: {}",
+            shell_quote(entry),
+            shell_quote(&relative)
+        ))
 }
 
 /// Uploads a snapshot of the project, and makes it the code of a run, with its commit.

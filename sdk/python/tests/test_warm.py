@@ -255,6 +255,7 @@ def test_steps_start_cold_if_a_package_cannot_be_shared(
     project.write("site-packages/library.py", source)
     project.write("site-packages/torch.py", TORCH)
     project.write("editable/linked.py")
+    project.write(".gitignore", "site-packages")
     project.write(
         "probe.py",
         f"import library\ndef is_logged(): return {marker!r} in open('{project / 'log'}').read()",

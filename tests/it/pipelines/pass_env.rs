@@ -257,3 +257,27 @@ steps: {a: {command: lib.f, command_type: python}}",
     dagmar(project, &[], "retry r --original --step a");
     assert_eq!(logs(project, "r/a"), "recorded");
 }
+
+#[test]
+fn isolated_steps_inherit_no_path_into_the_working_tree() {
+    let project = TestProject::with("steps: {a: {command: 'true'}}");
+    fs::create_dir(project.path("src")).expect("mkdir");
+    project.write("src/lib.py", "");
+    dagmar(
+        &project,
+        &[("PYTHONPATH", "/other:src")],
+        "run --isolated --run-id r",
+    );
+
+    let absolute = project.path("src").display().to_string();
+    for line in ["run --isolated", "retry r --original --step a"] {
+        let mut command = project.command(&Vec::from_iter(line.split(' ')));
+        command.env("PYTHONPATH", &absolute);
+        let output = RunningCommand::start(command).wait();
+        assert_ne!(output.code, Some(0), "{line}");
+        assert!(output.err.contains("directory: src"), "{}", output.err);
+    }
+
+    project.write("pipeline.yaml", ECHO);
+    dagmar(&project, &[("PYTHONPATH", &*absolute)], "run --isolated");
+}
