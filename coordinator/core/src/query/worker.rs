@@ -56,7 +56,7 @@ pub struct LeaseView {
     pub run: RunNo,
     /// The task's place in the graph.
     pub task: (SectionNo, NodeNo),
-    /// The run was cancelled or timed out, so the worker has to stop this trial.
+    /// The worker has to stop this trial. A stopped run does not imply it: finalizers continue.
     pub is_cancelled: bool,
     /// Whether the trial runs in isolation, because its workers were lost repeatedly.
     pub is_isolated: bool,
@@ -247,13 +247,13 @@ impl State {
         let lease = self.leases.live(fence)?;
         let run = self.runs.get(lease.slot);
         let node = run.nodes.get(lease.node);
-        let is_cancelling =
+        let is_cancelled =
             node.status == NodeStatus::Leased && node.flags.has(NodeFlags::CANCELLING);
         Some(LeaseView {
             worker: lease.worker,
             run: run.number,
             task: run.locate(lease.node),
-            is_cancelled: is_cancelling || run.stop.is_some(),
+            is_cancelled,
             is_isolated: self.scheduler.classes[lease.class].is_isolated,
         })
     }

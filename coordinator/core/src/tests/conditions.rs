@@ -262,6 +262,24 @@ fn a_cleanup_after_a_cancel_has_a_time_limit() {
 }
 
 #[test]
+fn the_lease_of_a_cleanup_is_not_cancelled_with_its_run() {
+    let is_cancelled = |harness: &Harness, path: &str| {
+        let lease = harness.state.lease(harness.fence(path));
+        lease.expect("it is leased").is_cancelled
+    };
+    let mut harness = Harness::new(4);
+    let run = harness.submit(&graph(&[task("a"), cleanup()]), PARAMETERS);
+    harness.cancel(run);
+    assert!(is_cancelled(&harness, "a"));
+
+    harness.finish(harness.fence("a"), TrialStatus::Cancelled, &[]);
+    assert!(!is_cancelled(&harness, "clean"));
+
+    harness.cancel(run);
+    assert!(is_cancelled(&harness, "clean"));
+}
+
+#[test]
 fn a_second_cancel_ends_the_cleanup() {
     let mut harness = Harness::new(4);
     let run = harness.submit(&graph(&[task("a"), cleanup().attempts(3)]), PARAMETERS);
