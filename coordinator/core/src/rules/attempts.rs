@@ -15,16 +15,9 @@ impl RunTurn<'_> {
     pub(super) fn on_attempt_failed(&mut self, row: u32, reason: ExitReason, worker: WorkerNo) {
         let Some(task) = self.task(row) else { return };
         let backoff = task.backoff;
-        // With `retry_on`, only the listed exit codes are worth another attempt.
-        let is_final = !task.retry_on.is_empty()
-            && !matches!(reason, ExitReason::Code(code) if task.retry_on.contains(&code));
         let failed = self.count_failure(row);
 
-        // A finalizer of a stopped run has one attempt.
-        let is_last = failed >= self.max_attempts(row)
-            || is_final
-            || (self.run.stop.is_some() && self.is_exempt_from_stop(row));
-        if is_last {
+        if self.is_last_attempt(row, failed, reason) {
             self.end_node(row, NodeStatus::Failed, EndReason::Normal, NONE);
         } else if self.is_stopped(row) {
             self.end_node(row, NodeStatus::Cancelled, self.stop_reason(), NONE);
@@ -35,6 +28,20 @@ impl RunTurn<'_> {
             self.avoid_after_failure(row, worker, Span(0));
             self.make_ready(row);
         }
+    }
+
+    /// Whether the failure of the attempt with this number fails the step.
+    pub(super) fn is_last_attempt(&self, row: u32, number: u32, reason: ExitReason) -> bool {
+        // With `retry_on`, only the listed exit codes are worth another attempt.
+        let is_final = self.task(row).is_some_and(|task| {
+            !task.retry_on.is_empty()
+                && !matches!(reason, ExitReason::Code(code) if task.retry_on.contains(&code))
+        });
+
+        // A finalizer of a stopped run has one attempt.
+        number >= self.max_attempts(row)
+            || is_final
+            || (self.run.stop.is_some() && self.is_exempt_from_stop(row))
     }
 
     /// Retries with more memory. That should fix it, so the trial does not wait for another worker.

@@ -110,11 +110,13 @@ impl RunTurn<'_> {
         if ending == TrialStatus::Succeeded && !outputs.is_empty() {
             let output_view = self.output_view(row, outputs);
             self.publish_outputs(row, output_view);
-        } else if matches!(ending, TrialStatus::Failed(_)) && !outputs.is_empty() && !is_unanswered
+        } else if let TrialStatus::Failed(reason) = ending
+            && !outputs.is_empty()
+            && !is_unanswered
         {
             // Only the last attempt publishes its files: a further attempt must see the same inputs
             // as this one.
-            if u32::from(number) >= self.max_attempts(row) && memory_increase.is_none() {
+            if self.is_last_attempt(row, u32::from(number), reason) && memory_increase.is_none() {
                 self.publish_files(row, outputs);
             }
         }

@@ -2,6 +2,7 @@
 
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::{ApprovalDecision, RunState};
 
 use super::builder::{Mode, Step, approval, composite, graph, map, stub, task};
@@ -177,6 +178,22 @@ fn only_listed_exit_codes_are_retried() {
         &[],
     );
     assert_eq!(harness.run_result(run), "run ✗");
+}
+
+#[test]
+fn a_handler_gets_the_files_of_an_attempt_that_is_not_retried() {
+    let mut graph = graph(&[task("a").attempts(3).on_failure("h"), task("h")]);
+    graph.tasks[0].retry_on = vec![75];
+    let mut harness = Harness::new(1);
+    harness.submit(&graph, PARAMETERS);
+    let file = OutputKind::File.key("report");
+    let exit = |code| TrialStatus::Failed(ExitReason::Code(code));
+
+    harness.finish(harness.fence("a"), exit(75), &[(&*file, "1")]);
+    assert_eq!(harness.input("a", &file), None);
+
+    harness.finish(harness.fence("a"), exit(1), &[(&*file, "2")]);
+    assert_eq!(harness.input("h", &file).as_deref(), Some("2"));
 }
 
 #[test]
