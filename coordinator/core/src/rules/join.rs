@@ -162,6 +162,7 @@ impl RunTurn<'_> {
         match node.status {
             NodeStatus::Failed if !is_halted || is_in_handler => Some(EdgeKind::OnFailure),
             NodeStatus::Succeeded if is_in_handler => Some(EdgeKind::Next),
+            _ if is_in_handler && node.end_reason.is_bypassed() => Some(EdgeKind::Next),
             _ => None,
         }
     }

@@ -160,6 +160,27 @@ fn a_skipped_step_continues_its_chain_only_if_it_was_reached() {
 }
 
 #[test]
+fn fail_fast_spares_a_handler_chain_after_a_bypassed_step() {
+    for when in ["off", "no"] {
+        let body = [
+            task("a").on_failure("h"),
+            task("h").next("i"),
+            task("i").when(when).next("j"),
+            task("j"),
+        ];
+        let branches: [(&str, &[Step]); 2] = [("x", &body), ("y", &[task("b")])];
+        let step = composite("p", Mode::Parallel, &branches).with_fail_fast();
+        let mut harness = Harness::new(4);
+        harness.submit(&graph(&[step]), PARAMETERS);
+
+        harness.fail("p.x.a");
+        harness.fail("p.y.b");
+        harness.succeed("p.x.h", &[]);
+        assert_eq!(harness.running_paths(), ["p.x.j"], "{when}");
+    }
+}
+
+#[test]
 fn only_listed_exit_codes_are_retried() {
     let mut graph = graph(&[task("a").attempts(3)]);
     graph.tasks[0].retry_on = vec![75];
