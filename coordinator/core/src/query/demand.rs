@@ -175,8 +175,16 @@ fn longest_time_limit(run: &RunRow, queue: usize) -> Option<Span> {
         .position(|regular| regular.isolated == Some(queue as u32))
         .unwrap_or(queue) as u32;
     let tasks = run.queue_of.iter().zip(&run.graph.graph.tasks);
-    let mut limits = tasks
+    let declared = tasks
         .filter(|(index, _)| **index == regular)
-        .map(|(_, task)| task.time_limit);
+        .map(|(_, task)| task);
+
+    // A retry with more memory has left the queue of its task.
+    let retried = run.memory_increases.keys().filter_map(|&row| {
+        let task = run.task_of(row)?;
+        (run.queue_index(row, task) == queue).then(|| run.graph.graph.task(task))
+    });
+
+    let mut limits = declared.chain(retried).map(|task| task.time_limit);
     limits.try_fold(Span(0), |longest, limit| Some(longest.max(limit?)))
 }

@@ -4,6 +4,7 @@ use dagmar_common::graph::{MEMORY, amount_of};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::record::RunStatus;
+use dagmar_common::time::Span;
 
 use super::builder::{graph, task};
 use super::harness::{Harness, hello};
@@ -71,4 +72,24 @@ fn a_non_idempotent_task_is_not_retried_with_more_memory() {
         harness.state.run(run).map(|run| run.record().status),
         Some(RunStatus::Failed)
     );
+}
+
+#[test]
+fn the_demand_for_more_memory_has_the_time_limit_of_its_step() {
+    for time_limit in [None, Some(Span::from_secs(60))] {
+        let mut harness = Harness::empty();
+        harness.apply(vec![
+            Command::leader_up(),
+            Command::Hello(worker(7, 4 * GB)),
+        ]);
+        let mut graph = graph(&[
+            task("a").resource(MEMORY, 2 * GB),
+            task("b").resource(MEMORY, GB),
+        ]);
+        graph.tasks[0].time_limit = time_limit;
+        harness.submit(&graph, &[]);
+
+        fail_out_of_memory(&mut harness, "a", 2 * GB);
+        assert_eq!(harness.state.demand()[0].time_limit, time_limit);
+    }
 }
