@@ -602,7 +602,11 @@ impl Agent {
             !self.is_stale || queued.is_empty(),
             "a stale worker has a queue"
         );
-        assert_eq!(self.admission.capacity_millis(), self.identity.cpu_millis);
+
+        // A draining worker offers no CPUs, but keeps them for the trials that it holds.
+        if self.identity.cpu_millis != 0 {
+            assert_eq!(self.admission.capacity_millis(), self.identity.cpu_millis);
+        }
     }
 }
 

@@ -652,3 +652,10 @@ fn shutdown_returns_unstarted_trials() {
     harness.message_count(ToWorker::Start(vec![process(3, "c", 1_000)]));
     harness.assert_actions("returned 3:false");
 }
+
+#[test]
+fn a_draining_worker_keeps_its_trials() {
+    let mut harness = Harness::busy();
+    harness.feed(AgentInput::Drain);
+    harness.assert_actions("leaves Draining");
+}
