@@ -128,12 +128,18 @@ pub fn parse_since(text: &str) -> Result<WallTime, InvalidValue> {
         && let Ok(earlier) = now.checked_sub(span)
     {
         earlier.timestamp()
-    } else if let Ok(date) = text.parse::<jiff::civil::Date>()
-        && let Ok(midnight) = date.to_zoned(now.time_zone().clone())
-    {
-        midnight.timestamp()
+    } else if let Ok(timestamp) = text.parse::<jiff::Timestamp>() {
+        timestamp
+    } else if let Ok(zoned) = text.parse::<jiff::Zoned>() {
+        zoned.timestamp()
+    } else if text.contains('[') {
+        // An unknown time zone must not be read as the local one.
+        return Err(InvalidValue::Time);
     } else {
-        text.parse().map_err(|_| InvalidValue::Time)?
+        // Last, because jiff's civil types accept an offset and discard it. A date is its midnight.
+        let local: jiff::civil::DateTime = text.parse().map_err(|_| InvalidValue::Time)?;
+        let zoned = local.to_zoned(now.time_zone().clone());
+        zoned.map_err(|_| InvalidValue::Time)?.timestamp()
     };
     Ok(WallTime(since.as_microsecond()))
 }
@@ -167,5 +173,14 @@ mod tests {
         assert!(parse_since("yesterday-ish").is_err() && parse_since("").is_err());
         assert_eq!(parse_duration("90s"), Ok(Span::from_secs(90)));
         assert!(parse_duration("-1s").is_err() && parse_duration("soon").is_err());
+    }
+
+    #[test]
+    fn a_time_keeps_its_hour_and_its_offset() {
+        let at = |text| parse_since(text).unwrap();
+        assert_eq!(at("2026-12-24T08:00:00+02:00"), at("2026-12-24T06:00:00Z"));
+        assert_eq!(at("2026-12-24T08:00[+02:00]"), at("2026-12-24T06:00:00Z"));
+        assert_eq!(at("2026-12-24T00:01").0 - at("2026-12-24").0, 60_000_000);
+        assert!(parse_since("2026-12-24T08:00[No/Where]").is_err());
     }
 }
