@@ -156,7 +156,7 @@ fn read_description<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> Option<
     (!text.is_empty()).then_some(text)
 }
 
-/// Reads `enabled` and `when`; a disabled step needs no other condition.
+/// Reads `enabled` and `when`; a disabled step keeps only whether it is a finalizer.
 fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<ConditionSpec>> {
     // `when` is read first, so that its errors are reported for a disabled step too.
     let when = fields
@@ -165,10 +165,16 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
     if let Some(enabled) = fields.get("enabled")
         && enabled.boolean(report) == Some(false)
     {
+        // A finalizer keeps its place, or the finalizers that need it would start too early.
+        let references = when.map(|when| when.references).unwrap_or_default();
         return Some(Box::new(ConditionSpec {
             span: enabled.key.span,
             when: None,
-            references: References::default(),
+            references: References {
+                calls_failure: references.calls_failure,
+                calls_always: references.calls_always,
+                ..References::default()
+            },
         }));
     }
     when.map(Box::new)

@@ -193,3 +193,19 @@ steps:
         ["head"]
     );
 }
+
+#[test]
+fn a_disabled_finalizer_keeps_its_place() {
+    let text = "steps:
+  a: {type: stub}
+  clean: {type: stub, when: always()}
+  tell: {type: stub, when: failure(), needs: [clean]}
+";
+    for (index, call) in ["always()", "failure()"].into_iter().enumerate() {
+        let mut expected = graph(text).conditions.clone();
+        expected[index].when = None;
+
+        let disabled = text.replace(call, &format!("{call}, enabled: false"));
+        assert_eq!(graph(&disabled).conditions, expected);
+    }
+}
