@@ -53,8 +53,21 @@ impl Pipeline {
 
     /// Declares a parameter with its value.
     #[must_use]
-    pub fn parameter(mut self, name: &str, value: impl Into<Json>) -> Self {
-        self.parameters = self.parameters.set(name, value.into().to_string());
+    pub fn parameter(self, name: &str, value: impl Into<Json>) -> Self {
+        let value: Json = value.into();
+        // A bare object with a key such as `default` or `type` would be read as a declaration.
+        let declaration = if value.is_object() {
+            json!({ "default": value })
+        } else {
+            value
+        };
+        self.declare_parameter(name, declaration)
+    }
+
+    /// Declares a parameter as in a pipeline file, with keys such as `type` and `choices`.
+    #[must_use]
+    pub fn declare_parameter(mut self, name: &str, declaration: Json) -> Self {
+        self.parameters = self.parameters.set(name, declaration.to_string());
         self
     }
 
@@ -334,5 +347,14 @@ mod tests {
         ]
         .concat();
         assert_eq!(pipeline.to_json(), expected);
+    }
+
+    #[test]
+    fn an_object_is_a_value_and_not_a_declaration() {
+        let pipeline = Pipeline::new("p", Steps::default())
+            .parameter("a", json!({"default": 1}))
+            .declare_parameter("b", json!({"type": "file"}));
+        let expected = r#"{"a":{"default":{"default":1}},"b":{"type":"file"}}"#;
+        assert_eq!(pipeline.parameters.to_json(), expected);
     }
 }
