@@ -23,7 +23,7 @@ mod usage;
 
 use std::process::ExitCode;
 
-use commands::{Arguments, Command};
+use commands::{Command, CommandLine};
 use failure::Failure;
 use options::ColorChoice;
 use render::Screen;
@@ -39,13 +39,15 @@ pub fn main() -> ExitCode {
     }
 
     commands::complete_if_requested();
-    let arguments = match dagmar_daemon::config::parse::<Arguments>(std::env::args_os()) {
-        Ok(arguments) => arguments,
+    let command_line = match dagmar_daemon::config::parse::<CommandLine>(std::env::args_os()) {
+        Ok(command_line) => command_line,
         Err(error) => {
             let help = commands::pipeline_help::print_if_requested(&error);
             return help.map_or_else(|| usage::report(error), ExitCode::from);
         }
     };
+    let arguments = command_line.arguments;
+    let as_json = command_line.reports_json_errors;
 
     // Daemons set up their own logging, even without DAGMAR_LOG.
     if !matches!(
@@ -56,10 +58,6 @@ pub fn main() -> ExitCode {
     }
 
     dagmar_client::connection::install_crypto_provider();
-    let as_json = arguments
-        .command
-        .as_ref()
-        .is_some_and(Command::reports_json_errors);
     let prints_run_log = arguments
         .command
         .as_ref()

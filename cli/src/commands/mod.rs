@@ -56,7 +56,7 @@ mod worker;
 
 use std::path::{Path, PathBuf};
 
-use clap::{Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 pub use completion::complete_if_requested;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::namespace::Namespace;
@@ -216,6 +216,53 @@ pub enum Command {
     /// The process that starts task processes
     #[command(name = "__supervisor", hide = true)]
     Supervisor,
+}
+
+/// The arguments, and what follows from them in the same way for every command.
+pub struct CommandLine {
+    pub arguments: Arguments,
+    pub reports_json_errors: bool,
+}
+
+impl Parser for CommandLine {}
+
+impl CommandFactory for CommandLine {
+    fn command() -> clap::Command {
+        Arguments::command()
+    }
+
+    fn command_for_update() -> clap::Command {
+        Arguments::command_for_update()
+    }
+}
+
+impl FromArgMatches for CommandLine {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(CommandLine {
+            arguments: Arguments::from_arg_matches(matches)?,
+            reports_json_errors: has_json_output(matches),
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.reports_json_errors = has_json_output(matches);
+        self.arguments.update_from_arg_matches(matches)
+    }
+}
+
+/// Finds `-o json` by the name of the option, so that there is no list of commands to maintain.
+fn has_json_output(matches: &ArgMatches) -> bool {
+    // `export -o json` names a file.
+    let is_path = matches!(matches.try_get_one::<PathBuf>("output"), Ok(Some(_)));
+    if !is_path
+        && let Ok(Some(mut values)) = matches.try_get_raw("output")
+        && values.any(|value| value == "json")
+    {
+        return true;
+    }
+    matches
+        .subcommand()
+        .is_some_and(|(_, inner)| has_json_output(inner))
 }
 
 /// Which runs a command operates on.
@@ -403,29 +450,6 @@ impl Command {
         };
         output == OutputFormat::Json
     }
-
-    /// Whether errors are reported as JSON.
-    pub fn reports_json_errors(&self) -> bool {
-        let output = match self {
-            Command::Ls(arguments) => arguments.output,
-            Command::Show(arguments) => arguments.output,
-            Command::Lint(arguments) => arguments.output,
-            Command::Run(arguments) if arguments.dry_run => arguments.output,
-            Command::Retry(arguments) if arguments.dry_run => arguments.output,
-            Command::Why(arguments) => arguments.output,
-            Command::Diff(arguments) => arguments.output,
-            Command::Rm(arguments) => arguments.output,
-            Command::Deploy(arguments) => arguments.output,
-            Command::Pipeline(arguments) => arguments.output,
-            Command::Backfill(arguments) => arguments.output,
-            Command::Doctor(arguments) => arguments.output,
-            Command::Catalog(arguments) => arguments.output,
-            Command::Top(arguments) => arguments.output,
-            Command::Bench(arguments) => arguments.output,
-            _ => OutputFormat::Table,
-        };
-        output == OutputFormat::Json
-    }
 }
 
 /// If a read-only command refers to `FILE` or `FILE/STEP` of a bundle, returns the file and makes
@@ -466,8 +490,6 @@ fn address(arguments: &Arguments) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     fn parse(line: &str) -> Result<Arguments, clap::Error> {
@@ -521,5 +543,21 @@ mod tests {
             parse("__supervisor").unwrap().command,
             Some(Command::Supervisor)
         ));
+    }
+
+    #[test]
+    fn json_output_implies_json_errors() {
+        for (line, expected) in [
+            ("dagmar metrics r -o json", true),
+            ("dagmar reproduce r --output=json", true),
+            ("dagmar pool ls -ojson", true),
+            ("dagmar pipeline -o json ls", true),
+            ("dagmar export r -o json", false),
+            ("dagmar ls", false),
+            ("dagmar", false),
+        ] {
+            let parsed = CommandLine::try_parse_from(line.split_whitespace()).unwrap();
+            assert_eq!(parsed.reports_json_errors, expected, "{line}");
+        }
     }
 }
