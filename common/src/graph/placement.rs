@@ -89,7 +89,7 @@ pub const RESOURCE_NAME_RULE: &str =
     "names must consist of at most 63 letters, digits, `-`, `_`, `.` and `/`";
 
 /// Memory units in their common spellings, with their sizes in bytes.
-const UNITS: [(&str, u64); 15] = [
+const UNITS: [(&str, u64); 16] = [
     ("K", 1_000),
     ("KB", 1_000),
     ("KI", 1 << 10),
@@ -104,6 +104,7 @@ const UNITS: [(&str, u64); 15] = [
     ("GIB", 1 << 30),
     ("T", 1_000_000_000_000),
     ("TB", 1_000_000_000_000),
+    ("TI", 1 << 40),
     ("TIB", 1 << 40),
 ];
 
@@ -322,6 +323,16 @@ mod tests {
             "0.0001GB",
         ] {
             check(bad, None);
+        }
+    }
+
+    #[test]
+    fn every_prefix_has_every_spelling() {
+        for (prefix, power) in [("K", 1), ("M", 2), ("G", 3), ("T", 4)] {
+            for (suffix, base) in [("", 1000_u64), ("B", 1000), ("i", 1024), ("iB", 1024)] {
+                let text = format!("1{prefix}{suffix}");
+                assert_eq!(parse_bytes(&text), Some(base.pow(power)), "{text}");
+            }
         }
     }
 }
