@@ -6,12 +6,12 @@
 use std::io::{self, Write};
 
 use dagmar_common::error::{Code, Error};
+use dagmar_common::namespace::Namespace;
 use dagmar_compiler::Diagnostics;
 use dagmar_submission::RetryRequestError;
 
 use crate::exit::Exit;
-use crate::render::{Screen, error};
-use crate::session::{BaseSession, Response};
+use crate::render::{Screen, error, suggestions};
 use crate::terminal;
 
 /// The result of a command.
@@ -54,11 +54,11 @@ impl From<io::Error> for Failure {
 }
 
 impl Failure {
-    /// Adapts the commands in the help to the session.
-    pub fn suggesting(mut self, session: &BaseSession) -> Failure {
+    /// Repeats `--namespace` in the commands that the help suggests.
+    pub fn suggesting(mut self, namespace: Option<&Namespace>) -> Failure {
         if let Failure::Error(error) = &mut self {
             for help in error.help.iter_mut() {
-                *help = session.suggesting(help);
+                *help = suggestions::in_namespace(help, namespace);
             }
         }
         self
@@ -72,11 +72,9 @@ impl Failure {
         exit
     }
 
-    /// Prints the failure as the JSON result of a command whose progress is on stderr.
-    pub fn respond(&self, response: &Response) -> Exit {
-        let (text, exit) = self.render(&Screen::plain(), true);
-        let _ = response.print(&text);
-        exit
+    /// The failure as the JSON result of a command whose progress is on stderr, and the exit code.
+    pub fn to_response(&self) -> (String, Exit) {
+        self.render(&Screen::plain(), true)
     }
 
     fn render(&self, screen: &Screen, as_json: bool) -> (String, Exit) {

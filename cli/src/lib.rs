@@ -69,12 +69,17 @@ pub fn main() -> ExitCode {
         .map(|session| session.with_response(response.clone()))
         .map_err(Failure::from)
         .and_then(|session| {
-            commands::execute(&session, arguments).map_err(|error| error.suggesting(&session))
+            commands::execute(&session, arguments)
+                .map_err(|error| error.suggesting(session.namespace_flag()))
         });
     match result {
         Ok(exit) => exit.into(),
         // The SDKs leave stderr to the user, and expect an error where the run log would have been.
-        Err(failure) if prints_run_log => failure.respond(&response).into(),
+        Err(failure) if prints_run_log => {
+            let (text, exit) = failure.to_response();
+            let _ = response.print(&text);
+            exit.into()
+        }
         Err(failure) => failure
             .print_to_stderr(&Screen::stderr(error_color(color, as_json)), as_json)
             .into(),
