@@ -513,9 +513,15 @@ impl Reader {
         }
         let expected = self.closing.load(Ordering::Relaxed);
 
+        // Its trials can no longer be reported, and closing the stream would only make it wait for
+        // another daemon.
+        if !is_readable && !expected && self.outlives_daemon {
+            self.mark.kill_supervisor_and_tasks();
+        }
+
         // Once the supervisor is gone, its orphans are children of this process.
         let is_running = !expected && self.is_alive();
-        if is_running && self.outlives_daemon {
+        if is_running && is_readable && self.outlives_daemon {
             warn!("another worker took over the supervisor");
             listen(SupervisorMessage::Detached);
             return;
@@ -672,5 +678,53 @@ mod tests {
 
         let old_welcome = refusal_of(&[6, 0, 0, 0, 1, 129, 77, 0, 0, 0]);
         assert!(old_welcome.contains("protocol version 1,"), "{old_welcome}");
+    }
+
+    #[test]
+    fn a_persistent_supervisor_that_sends_a_malformed_frame_is_killed() {
+        // A shell with the command line of a supervisor, which waits for input.
+        let directory = tempfile::TempDir::new().unwrap();
+        std::fs::write(directory.path().join(ARGUMENT), "echo; read line").unwrap();
+        let mark = SupervisorMark::random().unwrap();
+        let mut child = run_as::command(Path::new("/bin/sh"))
+            .arg0(PROCESS_NAME)
+            .arg(ARGUMENT)
+            .arg(mark.public_name())
+            .current_dir(directory.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+
+        let (socket, mut supervisor) = UnixStream::pair().unwrap();
+        supervisor.write_all(&[2, 0, 0, 0, 255, 255]).unwrap();
+        let reader = Reader {
+            socket,
+            frames: FrameReader::default(),
+            pid: child.id(),
+            was_ready: true,
+            // Keeps the sweep away from the children of other tests.
+            start_ticks: None,
+            outlives_daemon: true,
+            mark,
+            closing: Arc::default(),
+            detaching: Arc::default(),
+        };
+        let mut is_lost = false;
+        reader.read(|message| {
+            is_lost = matches!(
+                message,
+                SupervisorMessage::Closed {
+                    expected: false,
+                    ..
+                }
+            );
+        });
+
+        assert!(is_lost);
+        assert!(procfs::stat(child.id()).is_none_or(|stat| stat.zombie));
+        // The sweep may have reaped it.
+        let _ = child.wait();
     }
 }
