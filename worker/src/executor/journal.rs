@@ -150,7 +150,9 @@ impl Journal {
             .extend(starts.into_iter().map(|entry| (entry.start.fence, entry)));
         let end = self.length + bytes.len() as u64;
         if end > self.compact_at || self.file.write_all_at(&bytes, self.length).is_err() {
-            // Also after a failed write: later records refer to what this one defines.
+            // Later records would refer to what this unwritten one defines, so nothing may be
+            // appended until a compaction has succeeded.
+            self.compact_at = 0;
             return self.compact();
         }
         self.length = end;
@@ -299,5 +301,25 @@ mod tests {
         );
         assert_eq!(found.start.name.namespace, written.start.name.namespace);
         assert_eq!(found.start.task, written.start.task);
+    }
+
+    #[test]
+    fn nothing_is_appended_after_a_record_that_could_not_be_written() {
+        let directory = TempDir::new().unwrap();
+        let path = directory.path().join(FILE);
+        let mut journal = Journal::create(&path, BTreeMap::new()).unwrap();
+        let first = entry(1, 1);
+        let mut second = first.clone();
+        second.start.fence = Fence(2);
+
+        // Both the append and the compaction fail, as on a full disk.
+        let writable = std::mem::replace(&mut journal.file, File::open(&path).unwrap());
+        journal.path = path.join("not-a-directory");
+        journal.add(vec![first]).unwrap_err();
+
+        journal.file = writable;
+        journal.path.clone_from(&path);
+        journal.add(vec![second]).unwrap();
+        assert_eq!(fences(&path), [(1, 1), (2, 1)]);
     }
 }
