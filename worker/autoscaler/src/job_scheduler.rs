@@ -85,7 +85,7 @@ impl JobScheduler {
     pub(crate) fn cancel(&self, job: &str, arguments: &[String]) -> Result<(), Error> {
         match self {
             JobScheduler::Slurm => slurm::cancel(job),
-            JobScheduler::Nomad => nomad::cancel(job),
+            JobScheduler::Nomad => nomad::cancel(job, arguments),
             JobScheduler::Kubernetes => kubernetes::cancel(job, arguments),
             JobScheduler::Plugin(plugin) => plugin::cancel(plugin, job, arguments),
         }
@@ -95,7 +95,7 @@ impl JobScheduler {
     pub(crate) fn list(&self, group: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
         match self {
             JobScheduler::Slurm => slurm::list(),
-            JobScheduler::Nomad => nomad::list(group),
+            JobScheduler::Nomad => nomad::list(group, arguments),
             JobScheduler::Kubernetes => kubernetes::list(arguments),
             JobScheduler::Plugin(plugin) => plugin::list(plugin, group, arguments),
         }

@@ -10,6 +10,22 @@ use crate::job::{ActiveJobs, Job, WorkerTemplate};
 /// The grace period when Nomad stops a job; this is the default maximum of its clients.
 const KILL_TIMEOUT: Span = Span::from_secs(30);
 
+/// The options of every `nomad` command that select the jobs or give access to them, and take a
+/// value.
+const GENERAL_OPTIONS: [&str; 9] = [
+    "address",
+    "region",
+    "namespace",
+    "token",
+    "ca-cert",
+    "ca-path",
+    "client-cert",
+    "client-key",
+    "tls-server-name",
+];
+/// Those that take no value.
+const GENERAL_SWITCHES: [&str; 2] = ["tls-skip-verify", "insecure"];
+
 pub fn submit_command(
     job: &Job,
     worker: &WorkerTemplate,
@@ -22,25 +38,48 @@ pub fn submit_command(
         .stdin(format!("{:#}", job_spec(job, worker)))
 }
 
-pub fn cancel(job: &str) -> Result<(), Error> {
-    SchedulerCommand::new("nomad")
-        .args(["job", "stop", "-detach", "-yes", job])
-        .run()
-        .map(drop)
+pub fn cancel(job: &str, arguments: &[String]) -> Result<(), Error> {
+    cancel_command(job, arguments).run().map(drop)
 }
 
-pub fn list(group: &str) -> Result<ActiveJobs, Error> {
+pub fn list(group: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
+    Ok(active_jobs(&list_command(group, arguments).run_json()?))
+}
+
+fn cancel_command(job: &str, arguments: &[String]) -> SchedulerCommand {
+    SchedulerCommand::new("nomad")
+        .args(["job", "stop", "-detach", "-yes"])
+        .args(general_options(arguments))
+        .args([job])
+}
+
+fn list_command(group: &str, arguments: &[String]) -> SchedulerCommand {
     // Without `-X GET`, a pipe on its standard input would make it send a POST.
-    let arguments = [
-        "operator",
-        "api",
-        "-X",
-        "GET",
-        &format!("/v1/jobs?prefix={group}-"),
-    ];
-    Ok(active_jobs(
-        &SchedulerCommand::new("nomad").args(arguments).run_json()?,
-    ))
+    SchedulerCommand::new("nomad")
+        .args(["operator", "api", "-X", "GET"])
+        .args(general_options(arguments))
+        .args([format!("/v1/jobs?prefix={group}-")])
+}
+
+/// The user's arguments without those of `job run` alone, which other commands would refuse.
+fn general_options(arguments: &[String]) -> Vec<&String> {
+    let mut options = Vec::new();
+    let mut arguments = arguments.iter();
+    while let Some(argument) = arguments.next() {
+        if !argument.starts_with('-') {
+            continue;
+        }
+        let option = argument.trim_start_matches('-');
+        let name = option.split_once('=').map_or(option, |(name, _)| name);
+        let takes_value = GENERAL_OPTIONS.contains(&name);
+        if takes_value || GENERAL_SWITCHES.contains(&name) {
+            options.push(argument);
+        }
+        if takes_value && !option.contains('=') {
+            options.extend(arguments.next());
+        }
+    }
+    options
 }
 
 fn job_spec(job: &Job, worker: &WorkerTemplate) -> Json {
@@ -93,6 +132,21 @@ mod tests {
         assert_eq!(
             Vec::from_iter(active_jobs(&listing).into_keys()),
             ["a", "c"]
+        );
+    }
+
+    #[test]
+    fn jobs_are_listed_and_cancelled_where_they_were_submitted() {
+        let line = "-namespace=ml -eval-priority 70 --region eu -tls-skip-verify -policy-override";
+        let arguments: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        let general = "-namespace=ml --region eu -tls-skip-verify";
+        assert_eq!(
+            list_command("p", &arguments).argv.join(" "),
+            format!("nomad operator api -X GET {general} /v1/jobs?prefix=p-")
+        );
+        assert_eq!(
+            cancel_command("p-1", &arguments).argv.join(" "),
+            format!("nomad job stop -detach -yes {general} p-1")
         );
     }
 }
