@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::thread;
 
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::lease::{OutputSource, OutputValue};
@@ -24,7 +25,7 @@ const VISITED_MAX: usize = 100_000;
 /// A note for the run log, largest file first: `model.bin (12.0 MB), plot.png (3.1 kB) and 2 more`.
 /// None if there are no such files. `stored` has the patterns of the files that were stored.
 pub fn summary(directory: &Path, stored: &[PathPattern]) -> Option<OutputValue> {
-    let mut unstored = search(directory, stored);
+    let mut unstored = search(directory, stored, thread::Builder::new());
     if unstored.is_empty() {
         return None;
     }
@@ -46,7 +47,7 @@ pub fn summary(directory: &Path, stored: &[PathPattern]) -> Option<OutputValue> 
 }
 
 /// Sizes and paths of unstored files. Uses two threads, because the next step is waiting.
-fn search(directory: &Path, stored: &[PathPattern]) -> Vec<UnstoredFile> {
+fn search(directory: &Path, stored: &[PathPattern], helper: thread::Builder) -> Vec<UnstoredFile> {
     let mut first = Search {
         stored,
         unstored: Vec::new(),
@@ -63,12 +64,15 @@ fn search(directory: &Path, stored: &[PathPattern]) -> Vec<UnstoredFile> {
         pending_dirs,
         visited: 0,
     };
-    std::thread::scope(|scope| {
+    thread::scope(|scope| {
         if !second.pending_dirs.is_empty() {
-            scope.spawn(|| second.visit_pending());
+            let _ = helper.spawn_scoped(scope, || second.visit_pending());
         }
         first.visit_pending();
     });
+    // Directories are left only if the thread could not start.
+    second.visit_pending();
+
     first.unstored.append(&mut second.unstored);
     first.unstored
 }
@@ -131,5 +135,23 @@ impl Search<'_> {
                 });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_files_are_found_when_no_thread_can_start() {
+        let directory = tempfile::TempDir::new().unwrap();
+        for name in ["a", "b"] {
+            let child = directory.path().join(name);
+            fs::create_dir(&child).unwrap();
+            fs::write(child.join("file"), "data").unwrap();
+        }
+
+        let too_large = thread::Builder::new().stack_size(1 << 60);
+        assert_eq!(search(directory.path(), &[], too_large).len(), 2);
     }
 }
