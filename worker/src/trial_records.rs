@@ -27,7 +27,7 @@ pub use watermark::{DamagedWatermark, watermark_path};
 
 use crate::supervisor::SupervisorMark;
 
-/// A longer file is compacted to the records of open trials.
+/// A longer file is compacted to the records of open trials, once it has doubled.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// The name of the file in a worker's directory.
@@ -55,6 +55,8 @@ pub struct TrialRecords {
     path: PathBuf,
     file: File,
     length: u64,
+    /// The length when the file was last written whole.
+    compacted_length: u64,
     /// The directory was fsynced since the file was created.
     is_directory_synced: bool,
     buffer: Vec<u8>,
@@ -121,6 +123,7 @@ impl TrialRecords {
             path: path.to_owned(),
             file,
             length: bytes.len() as u64,
+            compacted_length: bytes.len() as u64,
             is_directory_synced,
             buffer: Vec::new(),
             is_urgent: false,
@@ -189,7 +192,8 @@ impl TrialRecords {
         if !self.is_urgent {
             return Ok(());
         }
-        if self.length > FILE_BYTES_MAX {
+        // Leave room to grow, or a large set of open trials would be rewritten at every write.
+        if self.length > FILE_BYTES_MAX.max(2 * self.compacted_length) {
             self.compact()?;
         } else {
             // Write at an explicit offset, so that a retry overwrites a partial write.
@@ -235,6 +239,7 @@ impl TrialRecords {
         self.file = AtomicFile::write(&self.path, &bytes, Durability::Full)?;
         self.is_directory_synced = true;
         self.length = bytes.len() as u64;
+        self.compacted_length = self.length;
         Ok(())
     }
 }

@@ -249,3 +249,25 @@ fn records_of_a_running_supervisor_can_shrink_repeatedly() {
     }
     assert_eq!(Leftovers::read(&path).unwrap().open.len(), 18);
 }
+
+#[test]
+fn a_long_file_of_open_trials_is_appended_to() {
+    let mut fixture = Fixture::new();
+    for fence in 1..=FILE_BYTES_MAX / 1_000 {
+        let long = RecordedTrial {
+            path: "s".repeat(1_000).into(),
+            ..trial(fence)
+        };
+        fixture.records.requested(Fence(fence), long);
+    }
+    fixture.records.write().unwrap();
+    fixture.records.compact().unwrap();
+    let compacted = fixture.records.length;
+    assert!(compacted > FILE_BYTES_MAX);
+
+    // Another compaction would drop the first trial, and shorten the file.
+    fixture.records.acknowledged(Fence(1));
+    fixture.records.started(process(2));
+    fixture.records.write().unwrap();
+    assert!(fixture.records.length > compacted);
+}
