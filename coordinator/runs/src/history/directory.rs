@@ -99,12 +99,9 @@ impl ArchiveDirectory {
         // Read the index before the directory. Otherwise a run that is archived in between would
         // appear only in the index, and be taken for a deleted one.
         let indexed = index.ids()?;
-        let directories = fs::read_dir(self.runs_dir())
-            .into_iter()
-            .flatten()
-            .flatten();
-        let present: HashSet<RunId> = directories
-            .filter_map(|entry| check_run_id(entry.file_name().to_str()?).ok())
+        let present: HashSet<RunId> = names_in(&self.runs_dir())?
+            .iter()
+            .filter_map(|name| check_run_id(name).ok())
             .collect();
         let mut found = Vec::new();
         let mut unreadable = Vec::new();
@@ -141,14 +138,9 @@ impl ArchiveDirectory {
 impl RunHistory for ArchiveDirectory {
     fn generations(&self, run: &RunId) -> Result<Vec<u32>, Error> {
         let directory = self.run_directory(run)?;
-        let entries = match fs::read_dir(&directory) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(Error::storage("read", &directory, &error)),
-        };
-        let names = entries.flatten().map(|entry| entry.file_name());
-        let mut numbers: Vec<u32> = names
-            .filter_map(|name| name.to_str()?.parse().ok())
+        let mut numbers: Vec<u32> = names_in(&directory)?
+            .iter()
+            .filter_map(|name| name.parse().ok())
             .collect();
         numbers.sort_unstable();
         Ok(numbers)
@@ -175,6 +167,22 @@ impl RunHistory for ArchiveDirectory {
     }
 }
 
+/// The UTF-8 names in a directory, which may be absent. The list is never partial: garbage
+/// collection would delete the blobs of the archives that it leaves out.
+fn names_in(directory: &Path) -> Result<Vec<String>, Error> {
+    let to_error = |error: io::Error| Error::storage("read", directory, &error);
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(to_error)?,
+    };
+
+    let mut names = Vec::new();
+    for entry in entries {
+        names.extend(entry.map_err(to_error)?.file_name().into_string().ok());
+    }
+    Ok(names)
+}
+
 fn size_of(directory: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in walkdir::WalkDir::new(directory) {
@@ -190,4 +198,20 @@ fn size_of(directory: &Path) -> io::Result<u64> {
 pub fn deletion_hint(directory: &Path) -> String {
     let quoted = shell_quote(&directory.display().to_string());
     format!("rm -r {quoted}    deletes the run and frees its id")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_history_is_not_an_empty_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let history = ArchiveDirectory::at(dir.path());
+        assert!(history.indexed().is_ok());
+
+        // Unlike missing permissions, this also stops root.
+        fs::write(history.runs_dir(), "").unwrap();
+        assert!(history.indexed().is_err());
+    }
 }
