@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, Digest, HistoryPosition, LogIndex, RequestId, RunId};
@@ -22,7 +22,7 @@ use dagmar_daemon::clock;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_replica::{HardState, Membership, PersistRequest, SnapshotMeta, WriteToken};
 use dagmar_runs::history::segment::EntryKind;
-use dagmar_storage::prerelease;
+use dagmar_storage::{files, prerelease};
 
 use crate::history::store::{SegmentStore, position_of};
 use crate::raft::driver::snapshot_writer;
@@ -94,6 +94,7 @@ pub fn from_survivor(
     old_log_dir: &Path,
     finished: &FinishedRuns,
 ) -> Result<RestoreSummary, Error> {
+    refuse_interrupted(log_dir)?;
     let (recovered, mut state) = read_only(log_dir).map_err(|error| {
         error
             .upgrade_error()
@@ -109,8 +110,40 @@ pub fn from_survivor(
 
     // Read the store before moving the log, so that an unreachable store changes nothing.
     let finished = finished.among_runs_of(&state)?;
-    fs::rename(log_dir, old_log_dir).map_err(|error| Error::storage("rename", log_dir, &error))?;
-    create_log(state, last_time, log_dir, finished)
+
+    // The old log stays in place until the new one is durable.
+    let staged = staging_dir(log_dir);
+    if staged.exists() {
+        fs::remove_dir_all(&staged).map_err(|error| Error::storage("remove", &staged, &error))?;
+    }
+    let restored = create_log(state, last_time, &staged, finished)?;
+
+    // Not every file system can exchange two directories, so `refuse_interrupted` guards the gap.
+    rename_durably(log_dir, old_log_dir)?;
+    rename_durably(&staged, log_dir)?;
+    Ok(restored)
+}
+
+/// Fails if [`from_survivor`] stopped between its renames. The directory then has no log, and would
+/// pass for that of a new coordinator.
+pub fn refuse_interrupted(log_dir: &Path) -> Result<(), Error> {
+    if staging_dir(log_dir).exists() && LocalLogStore::is_uninitialized(log_dir) {
+        return Err(Error::new(Code::Damaged, "a recovery was interrupted")
+            .at(log_dir.display().to_string())
+            .with_detail("the log is intact, in the newest `log-*` directory beside this path")
+            .with_help("rename that directory to `log`, and repeat the interrupted command"));
+    }
+    Ok(())
+}
+
+fn staging_dir(log_dir: &Path) -> PathBuf {
+    log_dir.with_extension("new")
+}
+
+fn rename_durably(from: &Path, to: &Path) -> Result<(), Error> {
+    fs::rename(from, to)
+        .and_then(|()| files::sync_parent(to))
+        .map_err(|error| Error::storage("rename", from, &error))
 }
 
 /// Writes the state as the base of a new single-member log. Workers of the old cluster lose their
@@ -338,5 +371,33 @@ fn backup_error(failure: &RestoreFailure) -> Error {
                 .with_help("with 0.1.0, let them end or cancel them, and take another backup")
         }
         _ => Error::new(Code::Damaged, "cannot read the backup").with_detail(failure.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_recovery_never_looks_like_a_new_coordinator() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("log");
+        let old = dir.path().join("log-old");
+        let finished = FinishedRuns::default();
+        refuse_interrupted(&log).unwrap();
+        create_log(State::new(), None, &log, Vec::new()).unwrap();
+
+        // Fails at the first rename, by when the replacement must be complete.
+        assert!(from_survivor(&log, &old.join("absent"), &finished).is_err());
+        assert!(read_only(&staging_dir(&log)).is_ok());
+        refuse_interrupted(&log).unwrap();
+
+        fs::rename(&log, &old).unwrap();
+        assert_eq!(refuse_interrupted(&log).unwrap_err().code, Code::Damaged);
+
+        fs::rename(&old, &log).unwrap();
+        from_survivor(&log, &old, &finished).unwrap();
+        assert!(read_only(&log).is_ok());
+        assert!(!staging_dir(&log).exists());
     }
 }

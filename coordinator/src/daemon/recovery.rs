@@ -179,6 +179,7 @@ pub fn reconcile_with_store(
 ) -> Result<(), Error> {
     let marker = data_dir.join(RECONCILE_MARKER_FILE);
     let log = data_dir.join("log");
+    restore::refuse_interrupted(&log)?;
     let Some(since) = deferred_positions(data_dir)? else {
         return Ok(());
     };
