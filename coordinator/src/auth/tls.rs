@@ -5,11 +5,13 @@ mod public_certificate;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use dagmar_client::connection::{
     CERTIFICATE_FILE, CertificateClaims, MemberCertificate, SERVER_NAME,
 };
 use dagmar_common::error::{Code, Error};
+use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 pub use public_certificate::PublicCertificate;
 use tokio_rustls::TlsAcceptor;
@@ -20,8 +22,8 @@ use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifie
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error as TlsError, RootCertStore,
-    ServerConfig, SignatureScheme,
+    DigitallySignedStruct, DistinguishedName, Error as TlsError, RootCertStore, ServerConfig,
+    SignatureScheme,
 };
 
 use crate::auth::authority::CertificateAuthority;
@@ -148,7 +150,7 @@ impl ResolvesServerCert for CertificateResolver {
     }
 }
 
-/// Accepts correctly signed certificates even outside their validity period. A failed handshake
+/// Accepts correctly signed leaf certificates outside their validity period. A failed handshake
 /// only says "bad certificate", whereas the auth middleware can explain the problem.
 #[derive(Debug)]
 struct IgnoreValidityPeriod(Arc<dyn ClientCertVerifier>);
@@ -168,18 +170,13 @@ impl ClientCertVerifier for IgnoreValidityPeriod {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        let valid_at = match self.0.verify_client_cert(certificate, chain, now) {
-            Err(TlsError::InvalidCertificate(CertificateError::ExpiredContext {
-                not_after,
-                ..
-            })) => not_after,
-            Err(TlsError::InvalidCertificate(CertificateError::NotValidYetContext {
-                not_before,
-                ..
-            })) => not_before,
-            verified => return verified,
+        // The middleware checks only the leaf's period, so only the leaf may move the time. While
+        // it is valid, its CAs must be valid now.
+        let valid_at = match CertificateClaims::from_der(certificate) {
+            Some(leaf) if now > unix_time(leaf.not_after) => unix_time(leaf.not_after),
+            Some(leaf) if now < unix_time(leaf.not_before) => unix_time(leaf.not_before),
+            _ => now,
         };
-        // The error about time may hide a bad signature, so verify again within the period.
         self.0.verify_client_cert(certificate, chain, valid_at)
     }
 
@@ -206,6 +203,10 @@ impl ClientCertVerifier for IgnoreValidityPeriod {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.supported_verify_schemes()
     }
+}
+
+fn unix_time(time: WallTime) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_micros(u64::try_from(time.0).unwrap_or(0)))
 }
 
 #[cfg(test)]

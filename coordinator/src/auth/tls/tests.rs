@@ -7,6 +7,7 @@ use dagmar_client::connection::{Address, Credentials, connect, write_private_fil
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 use super::*;
 
@@ -75,4 +76,48 @@ async fn external_certificates_work_if_both_ends_have_them() {
         refused.message.contains("belongs to another cluster"),
         "{refused}"
     );
+}
+
+/// Whether a chain passes the handshake in 2020, given the years in which its parts are valid.
+fn accepts_chain(leaf_years: [i32; 2], ca_years: [i32; 2]) -> bool {
+    let parameters = |name: &str, [from, until]: [i32; 2]| {
+        let mut parameters = CertificateParams::new([name.to_owned()]).unwrap();
+        parameters
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
+        parameters.not_before = rcgen::date_time_ymd(from, 1, 1);
+        parameters.not_after = rcgen::date_time_ymd(until, 1, 1);
+        parameters
+    };
+    let (root_pem, root) = external_ca();
+    let ca_key = KeyPair::generate().unwrap();
+    let mut ca = parameters("intermediate", ca_years);
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let chain = [ca.signed_by(&ca_key, &root).unwrap().der().clone()];
+    let leaf = parameters("leaf", leaf_years)
+        .signed_by(&KeyPair::generate().unwrap(), &Issuer::new(ca, ca_key))
+        .unwrap();
+
+    let mut roots = RootCertStore::empty();
+    roots
+        .add(CertificateDer::from_pem_slice(root_pem.as_bytes()).unwrap())
+        .unwrap();
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let inner = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+        .build()
+        .unwrap();
+    let now = UnixTime::since_unix_epoch(Duration::from_secs(1_600_000_000));
+    IgnoreValidityPeriod(inner)
+        .verify_client_cert(leaf.der(), &chain, now)
+        .is_ok()
+}
+
+#[test]
+fn only_the_leaf_may_be_outside_its_validity_period() {
+    let valid = [2000, 2040];
+    assert!(accepts_chain(valid, valid));
+    for invalid in [[2000, 2010], [2030, 2040]] {
+        assert!(accepts_chain(invalid, valid));
+        assert!(!accepts_chain(valid, invalid));
+    }
 }
