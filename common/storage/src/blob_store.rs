@@ -248,11 +248,22 @@ impl BlobStore {
     }
 
     pub fn writer(&self) -> Result<BlobWriter<'_>, Error> {
+        self.writer_with(lock)
+    }
+
+    fn writer_with(
+        &self,
+        lock: fn(&Path) -> io::Result<Option<File>>,
+    ) -> Result<BlobWriter<'_>, Error> {
         loop {
             let directory = TempDir::with_prefix_in(STAGING_PREFIX, &self.root)
                 .map_err(|error| Error::storage("write to", &self.root, &error))?;
             // A concurrent `open` may have removed the directory before it was locked.
-            if let Ok(Some(lock)) = lock(directory.path())
+            let locked = match lock(directory.path()) {
+                Err(_) if !directory.path().exists() => continue,
+                locked => locked.map_err(|error| Error::storage("lock", &self.root, &error))?,
+            };
+            if let Some(lock) = locked
                 && directory.path().exists()
             {
                 return Ok(BlobWriter {
@@ -794,5 +805,14 @@ mod tests {
             .unwrap();
         still_open.write_all(b" and more").unwrap();
         assert!(writer.commit().is_err() && !store.contains(blob));
+    }
+
+    #[test]
+    fn a_writer_fails_on_a_file_system_without_locks() {
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        let writer = store.writer_with(|_| Err(ErrorKind::Unsupported.into()));
+        assert!(writer.is_err());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }
