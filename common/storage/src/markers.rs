@@ -52,7 +52,16 @@ impl MarkerDir {
     pub fn add(&self, name: &str) -> Result<(), Error> {
         let path = self.root.join(name);
         files::create_dir_all(path.parent().unwrap_or(&self.root))?;
-        files::replace_durably(&path, &[])
+        files::replace_durably(&path, &[])?;
+        // Even a directory that existed may not be durable: its creator may not have synced it yet.
+        files::sync_all(&self.outer_directories(name))
+    }
+
+    /// The directories above the marker's own, up to the root.
+    fn outer_directories(&self, name: &str) -> Vec<PathBuf> {
+        let outer = Path::new(name).ancestors().skip(2);
+        // The root may be the empty path, which cannot be opened without the dot.
+        outer.map(|path| self.root.join(path).join(".")).collect()
     }
 
     /// Also removes its directory, if that becomes empty.
@@ -71,4 +80,22 @@ fn is_not_found(error: &walkdir::Error) -> bool {
     error
         .io_error()
         .is_some_and(|cause| cause.kind() == ErrorKind::NotFound)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_directory_above_a_marker_is_listed_for_syncing() {
+        let dir = tempfile::tempdir().unwrap();
+        let markers = MarkerDir::next_to(&dir.path().join("blobs"));
+        assert_eq!(
+            markers.outer_directories("a/b/marker"),
+            [dir.path().join("a"), dir.path().to_owned()]
+        );
+
+        markers.add("a/b/marker").unwrap();
+        assert_eq!(markers.list("a").unwrap(), ["b/marker"]);
+    }
 }
