@@ -219,9 +219,12 @@ impl Job<'_> {
             fs::symlink_metadata(path).ok()
         };
 
-        if found
-            .as_ref()
-            .is_some_and(|found| has_content(path, found, content))
+        // A wrong executable bit is corrected by replacing the file, since `chmod` would also change
+        // its hard links. It is no reason to fail, because some file systems do not store the bit.
+        let can_replace = self.options.existing != Existing::Keep && content.is_available();
+        if let Some(found) = &found
+            && (!can_replace || is_executable(found) == content.is_executable)
+            && has_content(path, found, content)
         {
             return Ok(());
         }
@@ -360,6 +363,10 @@ fn remove_file_or_dir(path: &Path) -> io::Result<()> {
     }
 }
 
+fn is_executable(found: &fs::Metadata) -> bool {
+    found.permissions().mode() & 0o100 != 0
+}
+
 fn has_content(path: &Path, found: &fs::Metadata, content: &FileContent) -> bool {
     found.is_file()
         && found.len() == content.size
@@ -437,6 +444,31 @@ mod tests {
                 (error.code, fs::read_dir(&into).unwrap().count()),
                 (code, 0)
             );
+        }
+    }
+
+    #[test]
+    fn a_file_that_differs_only_in_its_executable_bit_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(&dir.path().join("store")).unwrap();
+        let script = dir.path().join("script");
+        fs::write(&script, "").unwrap();
+        for (existing, recorded, expected) in [
+            (Existing::Keep, true, false),
+            (Existing::ReplaceFiles, true, true),
+            (Existing::ReplaceFiles, false, false),
+        ] {
+            let content = FileContent {
+                hash: Digest::of(b""),
+                size: 0,
+                is_executable: recorded,
+                location: FileLocation::Unstored,
+            };
+            let tree = Tree::new(vec![Entry::file("script", content)]).unwrap();
+            Unpacker::new(&store, existing)
+                .unpack(&tree, dir.path())
+                .unwrap();
+            assert_eq!(is_executable(&fs::metadata(&script).unwrap()), expected);
         }
     }
 }
