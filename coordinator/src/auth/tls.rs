@@ -170,7 +170,7 @@ impl ClientCertVerifier for IgnoreValidityPeriod {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        // The middleware checks only the leaf's period, so only the leaf may move the time. While
+        // The middleware checks only the leaf's expiry, so only the leaf may move the time. While
         // it is valid, its CAs must be valid now.
         let valid_at = match CertificateClaims::from_der(certificate) {
             Some(leaf) if now > unix_time(leaf.not_after) => unix_time(leaf.not_after),
